@@ -323,9 +323,13 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
     let cases: Vec<(String, u16, &str)> = vec![
         (short(&|map| map["members"] = json!([])), 400, "no members"),
         (short(&|map| map["members"][1]["id"] = json!("a")), 400, "two members have the name a"),
-        (full(&|map| map["slot_owners"] = json!("AQAB")), 400, "entries for 16384 slots"),
+        (full(&|map| map["slot_owners"] = json!("AQAB")), 400, "has 3 bytes, but must have 32768"),
         (full(&|map| map["members"][0]["slots"] = json!(3)), 400, "is listed with 3 slots"),
-        (full(&|map| map["members"] = json!([{"id": "a"}])), 400, "belongs to member number 1"),
+        (
+            full(&|map| map["members"] = json!([{"id": "a"}])),
+            400,
+            "members[1], which does not exist",
+        ),
         (short(&|map| map["epoch"] = json!(0)), 409, "cannot replace one of epoch 1"),
         (short(&|map| map["epoch"] = json!(1)), 200, ""),
         (short(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))), 409, "has epoch 1 too"),

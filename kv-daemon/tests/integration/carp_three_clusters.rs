@@ -256,11 +256,7 @@ fn bad_maps_and_misdirected_requests_are_refused() {
     let not_json: String = "{\"carp\":2,\"name\":[".chars().cycle().take(1 << 20).collect();
     let invalid_maps = [
         (short_map(json!([]), 3), 400, "no members"),
-        (
-            changed_map(3, &|map| map["members"] = json!([{"id": "a"}])),
-            400,
-            "belongs to member number",
-        ),
+        (changed_map(3, &|map| map["members"] = json!([{"id": "a"}])), 400, "which does not exist"),
         (short_map(json!([{"id": "a"}, {"id": "a"}]), 3), 400, "two members have the name a"),
         (
             changed_map(3, &|map| map["members"][0]["slots"] = json!(3)),

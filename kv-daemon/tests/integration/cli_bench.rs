@@ -38,7 +38,9 @@ fn bench_counts_what_the_server_did() {
     assert_eq!(ran["errors"], serde_json::json!({}), "{ran}");
     assert_eq!(revision(&daemon) - before, writes);
     assert_eq!(ran["reads"]["requests"], 0);
-    let key = daemon.get("/kv/bench/0000000007").unwrap();
+    // Which keys were written in that time depends on the speed of the machine.
+    let first = daemon.get("/kv?prefix=bench/&keys&limit=1").unwrap().json();
+    let key = daemon.get(&format!("/kv/{}", first["items"][0]["key"].as_str().unwrap())).unwrap();
     assert_eq!((key.status, key.body.len()), (200, 256));
 
     // With `--rate`, and only reads: `bench` first writes all keys, so no read finds a key missing.
