@@ -53,6 +53,13 @@ pub struct BatchHeader {
     pub crc: u32,
 }
 
+impl BatchHeader {
+    /// The number of the next batch. It wraps, because a file can contain any number.
+    pub fn next_sequence(&self) -> u64 {
+        self.sequence.wrapping_add(1)
+    }
+}
+
 /// The kind of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

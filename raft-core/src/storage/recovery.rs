@@ -292,7 +292,7 @@ impl Replay {
     /// Checks that a batch refers to the one before it.
     fn check_chain(&self, header: &BatchHeader, offset: u64) -> Result<(), Mismatch> {
         let Some(before) = self.last_batch else { return Ok(()) };
-        let expected = (before.sequence + 1, before.crc);
+        let expected = (before.next_sequence(), before.crc);
         let found = (header.sequence, header.previous);
         if expected == found {
             return Ok(());

@@ -335,7 +335,7 @@ impl Wal {
 
     /// Returns how long the sync took.
     fn write_batch(&mut self, records: &[Record<Bytes>]) -> Result<Duration, StorageError> {
-        let sequence = self.last_batch.sequence + 1;
+        let sequence = self.last_batch.next_sequence();
         let previous = self.last_batch.crc;
         let (buffer, offset) = (&mut self.buffer, self.offset);
         let header = encode_batch(buffer, &self.checksum, offset, sequence, previous, records);
@@ -420,6 +420,6 @@ impl BatchEncoder {
     /// Adds an empty batch, which proves the last one.
     fn add_proof(&mut self) {
         let last = self.last.expect("there is a batch to prove");
-        self.add_batch::<&[u8]>(last.sequence + 1, last.crc, &[]);
+        self.add_batch::<&[u8]>(last.next_sequence(), last.crc, &[]);
     }
 }
