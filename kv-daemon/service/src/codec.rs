@@ -17,6 +17,7 @@
 use std::mem;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
+use bincode::error::DecodeError;
 use bytes::Bytes;
 use raft_core::state_machine::Malformed;
 use serde::Serialize;
@@ -153,7 +154,7 @@ fn decode<T: DeserializeOwned>(
         None => return Err(malformed(what, "no bytes")),
     };
     let ((mut message, lengths), head_length): ((T, Vec<u32>), usize) =
-        bincode::serde::decode_from_slice(head, FORMAT).map_err(|why| malformed(what, why))?;
+        decode_head(head).map_err(|why| malformed(what, why))?;
     let mut rest = bytes.slice(1 + head_length..);
     let values = values_of(&mut message);
     if values.len() != lengths.len() || values.iter().any(|value| !value.is_empty()) {
@@ -171,6 +172,16 @@ fn decode<T: DeserializeOwned>(
         return Err(malformed(what, format_args!("{} bytes after the end", rest.len())));
     }
     Ok(message)
+}
+
+/// The decoder allocates memory for a length before it looks for the bytes, up to a limit that must
+/// be a constant. Short messages get a lower limit, so that a wrong length takes little memory.
+fn decode_head<T: DeserializeOwned>(head: &[u8]) -> Result<(T, usize), DecodeError> {
+    const SHORT: usize = 1 << 20;
+    match head.len() <= SHORT {
+        true => bincode::serde::decode_from_slice(head, FORMAT.with_limit::<SHORT>()),
+        false => bincode::serde::decode_from_slice(head, FORMAT),
+    }
 }
 
 fn malformed(what: &str, why: impl std::fmt::Display) -> Malformed {

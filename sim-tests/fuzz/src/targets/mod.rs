@@ -35,9 +35,8 @@ pub const TARGETS: [(&str, Target); 15] = [
     ("query", texts::query),
 ];
 
-/// What a target may allocate for an input, all allocations together. The decoder of forwarded requests
-/// allocates up to 64 MiB before it notices that the bytes are missing.
-const ALLOCATED_BYTES_MAX: usize = 80 << 20;
+/// What a target may allocate for an input, all allocations together.
+const ALLOCATED_BYTES_MAX: usize = 64 << 20;
 
 #[global_allocator]
 static MEMORY: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
