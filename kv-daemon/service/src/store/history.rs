@@ -71,7 +71,7 @@ impl History {
         let number = if is_same { self.last.number + 1 } else { 0 };
         self.last = EventId { revision, number };
         self.bytes += change.bytes();
-        self.changes.insert(self.last, change);
+        self.changes.append(self.last, change);
     }
 
     /// All changes from this id on.

@@ -120,10 +120,16 @@ impl Command {
             reader.varint("number of operations")?,
         ];
         // No memory is reserved, because the numbers may be wrong.
-        let compares = (0..compares).map(|_| Compare::decode(reader)).collect::<Result<_, _>>()?;
-        let mut operations =
-            |count| (0..count).map(|_| Operation::decode(reader, depth)).collect::<Result<_, _>>();
-        Ok(Command { compares, then: operations(then)?, otherwise: operations(otherwise)? })
+        let mut command = Command::default();
+        for _ in 0..compares {
+            command.compares.push(Compare::decode(reader)?);
+        }
+        for (list, count) in [(&mut command.then, then), (&mut command.otherwise, otherwise)] {
+            for _ in 0..count {
+                list.push(Operation::decode(reader, depth)?);
+            }
+        }
+        Ok(command)
     }
 }
 

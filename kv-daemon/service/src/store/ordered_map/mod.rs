@@ -108,6 +108,23 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         }
     }
 
+    /// Like [`insert`](OrderedMap::insert), but needs no search if the key is above all others.
+    pub fn append(&mut self, key: K, value: V) {
+        let mut node = &mut self.root;
+        while let Node::Inner(inner) = node {
+            node = Arc::make_mut(inner).children.last_mut().expect("an inner node has children");
+        }
+        if let Node::Leaf(entries) = node
+            && !entries.is_full()
+            && entries.last().is_some_and(|(last, _)| *last < key)
+        {
+            Arc::make_mut(entries).push((key, value));
+            self.len += 1;
+        } else {
+            self.insert(key, value);
+        }
+    }
+
     /// Sets the value of a key. Returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.root.width() == WIDTH {

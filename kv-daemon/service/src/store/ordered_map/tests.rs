@@ -63,7 +63,8 @@ proptest! {
                 Step::AppendRun(count) => {
                     let last = model.last_key_value().map_or(0, |(last, _)| *last);
                     for key in (last..last.saturating_add(count)).map(|key| key + 1) {
-                        prop_assert_eq!(tree.insert(key, 1), model.insert(key, 1));
+                        tree.append(key, 1);
+                        model.insert(key, 1);
                     }
                 }
                 Step::View => views.push((tree.clone(), model.clone())),
@@ -85,7 +86,8 @@ proptest! {
     fn ranges_equal_those_of_the_standard_map(keys in vec(0..200_u16, 0..120), from in 0..200_u16) {
         let (mut tree, mut model) = (NarrowMap::default(), BTreeMap::new());
         for key in keys {
-            tree.insert(key, u32::from(key));
+            // These keys are not in order, which `append` has to notice.
+            tree.append(key, u32::from(key));
             model.insert(key, u32::from(key));
         }
         for bound in [Bound::Unbounded, Bound::Included(&from), Bound::Excluded(&from)] {
