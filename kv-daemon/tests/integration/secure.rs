@@ -247,7 +247,9 @@ fn certificates_are_renewed_under_load() {
     assert!(shown.contains("https://"), "{shown}");
     // Without a certificate, with another authority, and without TLS.
     let url = format!("https://127.0.0.1:{port}");
-    assert_eq!(kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]).code, Some(3));
+    // In TLS 1.3 the refusal arrives after the handshake: before the request is sent (3), or after (6).
+    let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
+    assert!(matches!(refused.code, Some(3 | 6)) && refused.out.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));
     let plain = node.get("/kv/a").unwrap();
     assert!(plain.status == 400 && plain.text().contains("https://"), "{}", plain.text());
