@@ -55,7 +55,7 @@ fn impossible_changes_are_refused() {
 }
 
 #[test]
-fn a_drained_member_comes_back_by_its_weight() {
+fn setting_a_weight_reactivates_a_drained_member() {
     let mut map = map(&["one", "two"]);
     let before = map.slot_counts();
     change(&mut map, Change::Drain(id("two")));
@@ -115,8 +115,8 @@ fn a_plan_becomes_stale() {
     assert_eq!(other.apply_plan(&plan), Err(other_map));
 }
 
-/// An epoch read from a text may be the largest number there is: then nothing can be planned, and
-/// no newer map can move the slot.
+/// A map parsed from JSON may have an epoch at its maximum value. Planning then fails, and a newer
+/// map cannot move a slot whose epoch is at the maximum.
 #[test]
 fn epochs_never_wrap() {
     let edited = |map: &ShardMap, field: &str, value: Value| {

@@ -72,7 +72,7 @@ fn recover(bencher: Bencher<'_, '_>) {
         let write = log.next_group(GROUP);
         log.storage.write(&[write]).expect("the disk works");
     }
-    log.storage.prove_last_batch().expect("the disk works");
+    log.storage.seal_last_batch().expect("the disk works");
     bencher.counter(ItemsCount::new(RECOVERED_ENTRIES)).bench_local(|| {
         let (storage, recovered) = dir.open();
         // The membership and a million commands.

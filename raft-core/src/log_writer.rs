@@ -159,7 +159,7 @@ impl LogWriter {
 
     fn prove(&mut self) -> Result<(), StorageError> {
         self.prove_at = None;
-        match self.storage.prove_last_batch() {
+        match self.storage.seal_last_batch() {
             // If the disk is full, the next real batch will prove the last one.
             Ok(()) | Err(StorageError::NoSpace { .. }) => Ok(()),
             Err(error) => Err(error),

@@ -137,7 +137,7 @@ impl Node {
     /// Does one random operation of a running node. An error ends the process.
     fn act(&mut self) -> Result<(), StorageError> {
         match self.rng.below(12) {
-            0 => self.storage().prove_last_batch(),
+            0 => self.storage().seal_last_batch(),
             1 | 2 => {
                 let Some(job) = self.storage().segment_job() else { return Ok(()) };
                 // If the job fails, `segment_job` returns a new one.

@@ -1,5 +1,5 @@
-//! Names the right command or flag if somebody types that of another system. Without this table,
-//! clap would take it for a typo.
+//! Suggests our equivalent when a user types a command or flag from another tool. Without this
+//! table, clap would take it for a typo.
 
 use std::io::{self, Write as _};
 
@@ -24,7 +24,7 @@ pub fn report_and_exit(error: &Error) -> ! {
     let command = error.get(ContextKind::InvalidSubcommand);
     let flag = error.get(ContextKind::InvalidArg).filter(|it| it.to_string().starts_with('-'));
     let word = command.or(flag).map(ToString::to_string).unwrap_or_default();
-    let row = RENAMED.iter().find(|(words, _)| words.iter().any(|start| word.starts_with(start)));
+    let row = RENAMED.iter().find(|(words, _)| words.contains(&word.as_str()));
     let Some((_, name)) = row else { error.exit() };
     let _ = writeln!(io::stderr(), "error: {word}: use {name}");
     std::process::exit(i32::from(USAGE))

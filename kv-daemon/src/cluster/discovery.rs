@@ -59,7 +59,7 @@ pub async fn run(
         let (requests, deadline, decision, member, me) = {
             let mut bootstrap = lock();
             let requests = bootstrap.wake(now());
-            let member = bootstrap.admission_from().map(str::to_owned);
+            let member = bootstrap.member_to_ask().map(str::to_owned);
             let me = bootstrap.hello().identity;
             (requests, bootstrap.deadline(), bootstrap.decision().clone(), member, me)
         };

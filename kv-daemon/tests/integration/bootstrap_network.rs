@@ -10,7 +10,7 @@ use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Identity, Pe
 use raft_core::types::{NodeId, Time};
 
 #[test]
-fn three_nodes_started_one_after_the_other_form_one_cluster() {
+fn three_nodes_form_one_cluster_over_sockets() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let listeners = listeners(3);
     let ports: Vec<u16> =

@@ -269,6 +269,7 @@ fn words_from_other_systems_are_explained() {
         let ran = kv(args);
         assert!(ran.code == Some(2) && ran.err.contains(&format!("use {name}")), "{ran:?}");
     }
+    assert!(!kv(&["setup"]).err.contains("use kv put"), "only whole words count");
     let typo = kv(&["gett", "color"]);
     assert!(typo.code == Some(2) && typo.err.contains("similar subcommand"), "{typo:?}");
     let value = kv(&["get", "color", "watch"]);

@@ -1,6 +1,6 @@
 //! Watches: every change comes once and in order, whatever the client and the nodes do.
 //!
-//! `RETURNS=1000 KILLS=30 cargo test --release -p kv-daemon --test integration watch -- --nocapture` runs the long
+//! `RECONNECTS=1000 KILLS=30 cargo test --release -p kv-daemon --test integration watch -- --nocapture` runs the long
 //! form.
 
 use std::io::{Read, Write};
@@ -141,7 +141,7 @@ fn client(ports: &[u16]) -> Client {
     Client::new(settings)
 }
 
-/// The next event of a new watch that continues after the last one.
+/// Opens a watch at `from` and returns its first `count` events.
 async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event> {
     let options = WatchOptions {
         range: KeyRange::with_prefix(b"w/"),
@@ -149,9 +149,10 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
         with_previous: false,
     };
     let mut watcher = client.watch(options).await;
-    let mut events = Vec::new();
+    let (mut events, deadline) = (Vec::new(), tokio::time::Instant::now() + TIMEOUT);
     while events.len() < count {
-        match watcher.next().await.expect("the watch goes on") {
+        let next = tokio::time::timeout_at(deadline, watcher.next()).await;
+        match next.expect("the events come").expect("the watch goes on") {
             Ok(event) => events.push(event),
             Err(Error::Unavailable(_)) => {}
             Err(error) => panic!("{error}"),
@@ -160,8 +161,8 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
     events
 }
 
-/// The client and the nodes are killed again and again. Each revision of the store is one write here, so the
-/// revisions of the events show whether any is missing, doubled or out of order.
+/// The client reopens its watch again and again while nodes are killed. Each revision is one write
+/// here, so the events show whether any is missing, doubled or out of order.
 #[test]
 fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, &[]);
@@ -169,7 +170,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     let client = client(&cluster.ports());
     let (stop, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
     let kills_are_over = AtomicBool::new(false);
-    let returns = number_from_env("RETURNS", 60);
+    let reconnects = number_from_env("RECONNECTS", 60);
     thread::scope(|scope| {
         let _stop = SetOnDrop(&stop);
         let (client, handle) = (&client, runtime.handle());
@@ -192,7 +193,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
             handle.block_on(async {
                 let mut next = EventId { revision: 1, number: 0 };
                 let mut round = 0;
-                while round < returns || !kills_are_over.load(Ordering::Relaxed) {
+                while round < reconnects || !kills_are_over.load(Ordering::Relaxed) {
                     round += 1;
                     for event in next_events(client, next, 1 + round % 5).await {
                         assert_eq!(event.id, next, "an event is missing, doubled or out of order");
@@ -280,7 +281,7 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
         node.put("/kv/busy", &[b'x'; 2000]);
         node.get("/kv/busy?rev=1").status == 410
     });
-    // The watch moves on every two seconds.
+    // An idle watch advances its position every two seconds, so keep writing for longer than that.
     for _ in 0..50 {
         thread::sleep(Duration::from_millis(50));
         node.put("/kv/busy", &[b'x'; 2000]);
@@ -290,8 +291,8 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
     assert!(!received.contains("compacted"), "{received}");
 }
 
-/// Only what is sent shows whether the other side is still there. A watch that was woken again and
-/// again by changes of other keys sent nothing.
+/// The server detects a dead client only by sending to it. Regression: a watch that unrelated
+/// changes kept waking never sent a progress event.
 #[test]
 fn a_watch_that_is_often_woken_in_vain_still_sends_its_progress() {
     let node = OneNode::start("");

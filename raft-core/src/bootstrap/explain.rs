@@ -45,7 +45,7 @@ fn peer_has_a_cluster(bootstrap: &Bootstrap) -> Option<String> {
         NodeState::Fresh { .. } => None,
     });
     let (hello, cluster) = formed?;
-    let may_ask = bootstrap.admission_from().is_some();
+    let may_ask = bootstrap.member_to_ask().is_some();
     if bootstrap.joins && !may_ask {
         // One of the other reasons applies.
         return None;

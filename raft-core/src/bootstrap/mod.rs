@@ -18,7 +18,7 @@
 //! (`--peers`, `--join`, `--id`).
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
-//! ([`Bootstrap::admission_from`]), and the leader decides ([`admit`]). Once the node is on the
+//! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the
 //! list of members, it writes an empty log and the cluster id ([`node::join`](crate::node::join)).
 
 pub mod address;

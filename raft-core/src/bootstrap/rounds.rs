@@ -3,14 +3,14 @@
 //! to disk.
 //!
 //! If a node finds that its peers belong to a cluster already, it asks to be added to that cluster
-//! ([`Bootstrap::admission_from`]). But it does so only if it was told to join, or if a member has
+//! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if a member has
 //! its name or address: then it is that member, and has lost its disk. It joins once it is on the
 //! list of members that a peer returns.
 //!
 //! Several members may lose their disks together. They must not form a new cluster beside the
 //! living one. So for a while a node agrees to none, because a member of its old cluster may call
 //! it ([`Bootstrap::called_by`]). A node whose data is damaged knows that it had a cluster, and
-//! never forms one ([`Bootstrap::in_place_of`]).
+//! never forms one ([`Bootstrap::replacing_damaged_dir`]).
 //!
 //! **At most one cluster can form.** A node decides only when every other member has confirmed its
 //! set, in answer to a question that was sent after the set had last changed. After the decision
@@ -135,7 +135,7 @@ impl Bootstrap {
     /// Never lets this node form a cluster, because it was a member of one: its data is in the
     /// `damaged` directory. Several members may be damaged by one power failure, and together they
     /// would otherwise form an empty cluster.
-    pub fn in_place_of(self, damaged: String) -> Bootstrap {
+    pub fn replacing_damaged_dir(self, damaged: String) -> Bootstrap {
         Bootstrap { damaged: Some(damaged), listens_until: Time::NEVER, ..self }
     }
 
@@ -230,7 +230,7 @@ impl Bootstrap {
 
     /// The address of a member that should be asked to add this node to its cluster; `None` if this
     /// node has not found one, or must not ask. Ask again as long as there is no decision.
-    pub fn admission_from(&self) -> Option<&str> {
+    pub fn member_to_ask(&self) -> Option<&str> {
         let knows_us = |hello: &Hello| {
             let is_same = |it: &Identity| {
                 it.name == self.me.name || canonical(&it.address) == canonical(&self.me.address)

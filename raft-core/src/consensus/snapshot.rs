@@ -221,8 +221,8 @@ impl Raft {
                 let Config { retained_bytes_min: min, retained_bytes_max: max, .. } = common.config;
                 let retained_bytes = match &self.role {
                     Role::Leader(leader) => {
-                        let needed_after = leader.needed_after(common, at.index);
-                        common.log.size_between(needed_after, at.index).min(max).max(min)
+                        let log_needed_after = leader.log_needed_after(common, at.index);
+                        common.log.size_between(log_needed_after, at.index).min(max).max(min)
                     }
                     _ => min,
                 };

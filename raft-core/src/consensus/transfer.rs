@@ -56,13 +56,13 @@ impl Raft {
         common.report(true, |_| format!("transfers leadership to {to}"));
         let until = common.now + common.config.election_timeout_min;
         leader.transfer = Some(Transfer { to, until, requested });
-        self.send_timeout_now();
+        self.continue_transfer();
         Ok(())
     }
 
     /// Tells the target to start an election, once it holds our whole log. Repeated with every
     /// heartbeat, because the message may be lost.
-    pub(crate) fn send_timeout_now(&mut self) {
+    pub(crate) fn continue_transfer(&mut self) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let Some(Transfer { to, .. }) = leader.transfer else { return };
         let last = common.last();

@@ -179,7 +179,8 @@ impl Storage {
     }
 
     /// Reads everything that a node of a cluster has on disk, and makes sure that it is durable, so
-    /// that the node may act upon it. Unless a write fails, an error leaves the disk unchanged.
+    /// that the node may act upon it. An error leaves the disk unchanged, except when the error is
+    /// a failed write.
     ///
     /// # Panics
     ///
@@ -230,7 +231,7 @@ impl Storage {
 
     /// To be called when no write has come for a while: writes an empty batch, which proves that
     /// the last real one was synced. Otherwise the next start has to rewrite the last segment.
-    pub fn prove_last_batch(&mut self) -> Result<(), StorageError> {
+    pub fn seal_last_batch(&mut self) -> Result<(), StorageError> {
         self.unless_poisoned(|storage| storage.wal.prove(storage.state.positions.last()))
     }
 
@@ -424,8 +425,8 @@ impl Storage {
 }
 
 /// Creates the log of a new node, which begins with these records. Removes the snapshots that are
-/// not in `kept`: an earlier attempt may have left one of another cluster, and no start accepts
-/// that.
+/// not in `kept`: an earlier attempt may have left another cluster's snapshot, which would make
+/// `Storage::open` fail.
 fn create_log(
     disk: Arc<dyn Disk>,
     meta: &Meta,
@@ -437,8 +438,8 @@ fn create_log(
     Wal::create(&mut options.segment_factory(disk, owner(meta)), records)
 }
 
-/// Reads the whole log, and finds the snapshot to start from. Changes nothing. The entries are only
-/// in the second result.
+/// Reads the whole log, and finds the snapshot to start from. Changes nothing. The entries are
+/// moved into `Recovered`, so `ExaminedLog::entries` is empty.
 fn find_state(
     disk: &dyn Disk,
     snapshots: &SnapshotStore,

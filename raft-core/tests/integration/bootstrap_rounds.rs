@@ -286,10 +286,10 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     let cluster = *world.live_clusters().first().expect("it has formed");
     world.wipe(2);
     world.settle();
-    assert_eq!(world.machines[2].bootstrap.admission_from(), Some("host:8001"));
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
     let now = world.now;
     world.machines[2].bootstrap.not_admitted(now, "another change is under way".to_owned());
-    assert_eq!(world.machines[2].bootstrap.admission_from(), Some("host:8002"), "asks another one");
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8002"), "asks another one");
     let why = world.why(2).to_owned();
     for part in [&cluster.to_string(), "another change is under way"] {
         assert!(why.contains(part), "{why}");
@@ -304,11 +304,12 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
         world.deliver(0);
     }
     assert_eq!(world.machines[2].bootstrap.decision(), &BootstrapDecision::Join(cluster));
-    assert_eq!(world.machines[2].bootstrap.admission_from(), None);
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), None);
 }
 
-/// Two of three members lost their disks, and name only each other in `--peers`. They do not form a new
-/// cluster, because the third one calls them while they listen.
+/// Two of three members lost their disks, and name only each other in `--peers`. They do not form a
+/// new cluster, because the surviving member contacts one of them during their initial wait
+/// (`--form-after`).
 #[test]
 fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     let mut world = World::three();
@@ -338,7 +339,8 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     world.machines[1].bootstrap.called_by(now, spec("host:8001"));
     ask_for(&mut world, 50);
     assert!(!decides(&world, 1) && !decides(&world, 2), "there is a cluster");
-    assert_eq!(world.machines[1].bootstrap.admission_from(), Some("host:8001"));
+    assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
+    (1..3).for_each(|at| world.persist(at));
     assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
 
     // Without the call they would have formed one.
@@ -361,7 +363,7 @@ fn damaged_members_never_form_a_second_cluster() {
         world.wipe(at);
         let (me, now) = (world.machines[at].identity.clone(), world.now);
         let bootstrap = Bootstrap::new(me, peers.map(spec).to_vec(), Duration::ZERO, "0", now);
-        world.machines[at].bootstrap = bootstrap.in_place_of(format!("disk {at}"));
+        world.machines[at].bootstrap = bootstrap.replacing_damaged_dir(format!("disk {at}"));
     }
     let ask = |world: &mut World, unreachable: &str| {
         for _ in 0..50 {
@@ -380,17 +382,19 @@ fn damaged_members_never_form_a_second_cluster() {
         let why = world.why(at);
         let parts = [&format!("disk {at} is damaged"), "no member that has its data", "kv recover"];
         assert!(parts.iter().all(|part| why.contains(*part)), "{why}");
-        assert_eq!(world.machines[at].bootstrap.admission_from(), None);
+        assert_eq!(world.machines[at].bootstrap.member_to_ask(), None);
     }
     // Like a wiped node, they ask their old cluster as soon as they find it.
     ask(&mut world, "");
     for at in [1, 2] {
-        assert_eq!(world.machines[at].bootstrap.admission_from(), Some("host:8001"));
+        assert_eq!(world.machines[at].bootstrap.member_to_ask(), Some("host:8001"));
+        world.persist(at);
     }
     assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
 }
 
-/// A new node is added if it was started to join, or else by an operator.
+/// A node started with `--join` asks to be added. Any other new node waits for an operator to add
+/// it.
 #[test]
 fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
     let mut world = World::new(&[&["host:8002"], &["host:8001"], &["host:8001"]]);
@@ -404,18 +408,18 @@ fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
         }
     };
     ask(&mut world);
-    assert_eq!(world.machines[2].bootstrap.admission_from(), None, "there is no cluster yet");
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), None, "there is no cluster yet");
     for _ in 0..5 {
         ask(&mut world);
         world.persist(0);
         world.persist(1);
     }
     let cluster = *world.live_clusters().first().expect("the first two have formed it");
-    assert_eq!(world.machines[2].bootstrap.admission_from(), Some("host:8001"));
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
 
     world.restart(2);
     ask(&mut world);
-    assert_eq!(world.machines[2].bootstrap.admission_from(), None);
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), None);
     let why = world.why(2).to_owned();
     assert!(why.contains("kv member add node3 host:8003") && why.contains("--join"), "{why}");
     world.add_to_cluster(0, 2);
@@ -680,7 +684,7 @@ fn a_node_that_joins_says_that_there_is_no_cluster() {
     assert!(why(&bootstrap).ends_with(expected), "{}", why(&bootstrap));
 }
 
-/// The text named `--peers`, also if the name was given with `--join`.
+/// Regression: the error blamed `--peers` even when the wrong name came from `--join`.
 #[test]
 fn a_wrong_name_in_join_is_reported_as_such() {
     let identity = |id: u64| Identity {

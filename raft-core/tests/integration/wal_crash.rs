@@ -184,7 +184,7 @@ pub fn pitfall_50_a_failed_sync_poisons() {
             let error = storage.write(&[entries(2, 1, 3, 3, 10)]).expect_err("poisoned");
             assert_eq!(error.to_string(), StorageError::Poisoned.to_string());
         }
-        assert!(storage.prove_last_batch().is_err());
+        assert!(storage.seal_last_batch().is_err());
         assert!(storage.segment_job().is_none());
         assert_eq!(disk.ops(), ops, "a poisoned storage must not use the disk");
     }
@@ -214,7 +214,7 @@ pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
     let (mut storage, _) = open(&disk).expect("formed");
     storage.write(&[entries(1, 1, 2, 2, 10)]).expect("a healthy disk");
     disk.fail_nth(OpKind::Sync, 1);
-    storage.prove_last_batch().expect_err("the disk failed");
+    storage.seal_last_batch().expect_err("the disk failed");
     drop(storage);
 
     let (mut storage, seen) = open(&disk).expect("the process starts again");
@@ -231,7 +231,7 @@ pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
     let disk = formed();
     let (mut storage, _) = open(&disk).expect("formed");
     storage.write(&[entries(1, 1, 2, 2, 10_000)]).expect("the disk has space");
-    storage.prove_last_batch().expect("the disk has space");
+    storage.seal_last_batch().expect("the disk has space");
     disk.fail_nth(OpKind::SyncDir, 1);
     storage
         .write(&[entries(2, 1, 3, 3, 10_000)])

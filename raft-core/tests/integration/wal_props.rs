@@ -148,7 +148,7 @@ impl World {
                 let next = self.next(term, last + above, 1, 30);
                 self.write(&[install, next]);
             }
-            Action::Idle => self.storage().prove_last_batch().expect("the disk works"),
+            Action::Idle => self.storage().seal_last_batch().expect("the disk works"),
             Action::NextSegment => {
                 if let Some(job) = self.storage().segment_job() {
                     self.storage().adopt(job.run().expect("the disk works"));

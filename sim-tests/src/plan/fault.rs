@@ -122,7 +122,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Stored data changes. The disk's own random stream chooses which of the bytes in use.
+    /// Stored data changes. The disk's random generator chooses which of the used bytes are
+    /// damaged.
     Rot {
         target: Target,
         rot: Rot,
@@ -160,8 +161,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Waits for a moment that is too short for a fault at a fixed time, and then has its effect
-    /// once. It waits no longer than `lasts`, and chooses its target again after each event.
+    /// Fires once, when the target reaches `moment`. It waits no longer than `lasts`, and chooses
+    /// its target again after each event.
     Triggered {
         target: Target,
         moment: Moment,
@@ -169,8 +170,9 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
-    /// A node of another cluster takes this machine for one of its peers. For a while, it sends a
-    /// message here after each one that arrives (see `world/foreign_peer.rs`).
+    /// A node of another cluster takes this machine for one of its peers. For a while, it sends the
+    /// target an extra message after each message that the target receives (see
+    /// `world/foreign_peer.rs`).
     ForeignPeer {
         target: Target,
         #[serde(with = "duration")]
@@ -207,7 +209,7 @@ pub enum Fault {
     Membership { target: Target, change: Change },
 }
 
-/// A moment of a process that is too short for a fault with a fixed time.
+/// A process state so brief that a fault scheduled by time would rarely hit it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Moment {

@@ -70,7 +70,7 @@ impl Report {
         self.failures.len() + self.nondeterministic.len()
     }
 
-    /// The requirements for large sets of seeds that these seeds did not meet.
+    /// The coverage goals that these runs missed. Meaningful only for many seeds.
     pub fn shortcomings(&self) -> Vec<String> {
         let missing = self.marks.missing().into_iter();
         let mut short: Vec<String> = missing.map(|it| format!("never: {}", it.what())).collect();

@@ -1,8 +1,8 @@
 //! `kv dev certs`: certificates for nodes and clients, and the authorities that sign them.
 //!
-//! Nodes accept every certificate of their authority as that of another node, so clients have an
-//! authority of their own. Whoever has the key `ca-key.pem` can add nodes to the cluster. For
-//! production, keep it elsewhere, or use an authority that your company already has.
+//! Any certificate signed by the node CA is trusted as a node, so clients need a separate CA.
+//! Whoever has the key `ca-key.pem` can add nodes to the cluster. For production, keep it
+//! elsewhere, or use an authority that your company already has.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -21,7 +21,8 @@ use crate::session::Session;
 /// Names by which programs on this machine reach a node.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Writes the files. Certificates are always new, and authorities only if the directory has none.
+/// Writes the files. Always replaces the node and client certificates. Creates a CA only if its key
+/// is missing.
 pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let dir = &args.dir;
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;

@@ -57,7 +57,10 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     }
     Err(CliError::new(
         UNHEALTHY,
-        format!("{wrong} of {} nodes do not have the newest shard map", nodes.len()),
+        format!(
+            "{wrong} of {} nodes do not have the newest shard map, or did not answer",
+            nodes.len()
+        ),
     ))
 }
 

@@ -48,7 +48,7 @@ use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
-use crate::store::answers::{KeepValues, encode_once};
+use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::{Command, Refusal, Reply};
 use crate::store::ownership::{ShardCommand, WrongCluster};
 use crate::store::shared::SharedStore;
@@ -330,7 +330,7 @@ impl Call {
             }
         };
         match self.request.retry_key() {
-            Some(retry_key) => encode_once(retry_key, &command, KeepValues::Yes),
+            Some(retry_key) => encode_with_retry_key(retry_key, &command, KeepValues::Yes),
             None => command,
         }
     }

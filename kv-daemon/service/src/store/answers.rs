@@ -84,7 +84,11 @@ pub(crate) enum KeepValues {
 }
 
 /// Adds a retry key to a command.
-pub(crate) fn encode_once(retry_key: &Bytes, command: &Bytes, values: KeepValues) -> Bytes {
+pub(crate) fn encode_with_retry_key(
+    retry_key: &Bytes,
+    command: &Bytes,
+    values: KeepValues,
+) -> Bytes {
     let mut out = Vec::with_capacity(3 + retry_key.len() + command.len());
     out.put_u8(if values == KeepValues::Yes { ONCE } else { ONCE_WITHOUT_VALUES });
     put_varint(&mut out, retry_key.len() as u64);
@@ -94,7 +98,7 @@ pub(crate) fn encode_once(retry_key: &Bytes, command: &Bytes, values: KeepValues
 }
 
 /// Returns the retry key and the command.
-pub(crate) fn decode_once(bytes: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
+pub(crate) fn decode_with_retry_key(bytes: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
     let mut reader = Reader::new("command with a retry key", bytes);
     reader.u8("kind")?;
     let length = reader.varint("length of the retry key")?;

@@ -41,7 +41,7 @@ use raft_core::types::{Index, LogPosition};
 use crate::key_range::KeyRange;
 use crate::request::{LIST_ITEMS_MAX, ListQuery, ListShape, Listed, Record};
 use crate::store::answers::{
-    Answers, FORGET, ONCE, ONCE_WITHOUT_VALUES, decode_forget, decode_once, fingerprint,
+    Answers, FORGET, ONCE, ONCE_WITHOUT_VALUES, decode_forget, decode_with_retry_key, fingerprint,
 };
 use crate::store::command::{COMPACT, Command, Reply, decode_compact};
 pub use crate::store::history::Compacted;
@@ -126,7 +126,7 @@ impl LogCommand {
             Some(&FORGET) => decode_forget(bytes).map(LogCommand::Forget),
             Some(&CHECKPOINT) if bytes.len() == 1 => Ok(LogCommand::Checkpoint),
             Some(&kind @ (ONCE | ONCE_WITHOUT_VALUES)) => {
-                let (retry_key, command) = decode_once(bytes)?;
+                let (retry_key, command) = decode_with_retry_key(bytes)?;
                 let fingerprint = fingerprint(&command);
                 let command = match command.first() {
                     Some(&LEASES) => LogCommand::Lease(LeaseCommand::decode(&command)?),

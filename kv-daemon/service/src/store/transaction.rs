@@ -109,7 +109,7 @@ impl Store {
 
     /// Returns the number of deleted keys: 0 or 1.
     pub(super) fn delete(&mut self, key: &[u8], revision: u64) -> u64 {
-        // First, because a snapshot may name a lease for a key that does not exist.
+        // Detach before the early return: a snapshot may give a lease to a key that does not exist.
         self.leases.detach(key);
         let Some(before) = self.map.remove(key) else { return 0 };
         self.revision = revision;
@@ -255,8 +255,8 @@ impl Execution<'_> {
 }
 
 impl Test {
-    /// Whether the test holds for this record; `None` if the key does not exist. `lease` finds the
-    /// id of its lease, or 0.
+    /// Whether the test holds for a key. `stored` is `None` if the key does not exist. `lease`
+    /// finds the id of its lease, or 0.
     fn holds(&self, stored: Option<&Stored>, lease: impl FnOnce() -> u64) -> bool {
         let modified = stored.map(|stored| stored.mod_revision);
         match self {

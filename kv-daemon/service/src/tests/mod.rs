@@ -63,7 +63,8 @@ fn failed_compare(revision: u64, operations: Vec<OperationResult>) -> Reply {
     Reply::Transaction(TransactionResult { succeeded: false, revision, operations })
 }
 
-/// Any list whose keys come from `part`, with pages of `limit` items.
+/// Generates list queries. `part` generates the range bounds and the cursor, and `limit` the page
+/// size.
 fn any_list<S: Strategy<Value = Bytes>>(
     part: impl Fn() -> S,
     limit: impl Strategy<Value = u32>,

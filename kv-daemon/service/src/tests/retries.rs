@@ -10,7 +10,7 @@ use super::snapshot::{pieces, restore};
 use super::*;
 use crate::request::LeaseAction;
 use crate::store::LogCommand;
-use crate::store::answers::{KeepValues, encode_once};
+use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::Operation;
 use crate::store::shared::SharedStore;
 use crate::upkeep::Upkeep;
@@ -53,14 +53,14 @@ fn a_repeated_write_is_carried_out_once() {
 }
 
 #[test]
-fn a_write_that_changed_nothing_can_be_repeated() {
+fn a_refused_write_does_not_use_up_its_retry_key() {
     let mut store = SharedStore::new();
     let then = vec![Operation::Expire {
         key: bytes("a"),
         expiry: crate::request::Expiry::WithLease { id: 7 },
     }];
     let command = Command { then, ..Command::default() }.encode();
-    let command = encode_once(&bytes("x"), &command, KeepValues::Yes);
+    let command = encode_with_retry_key(&bytes("x"), &command, KeepValues::Yes);
     assert!(matches!(apply(&mut store, 1, &command), Reply::Refused(_)));
     apply(
         &mut store,
@@ -81,7 +81,11 @@ fn answers_are_forgotten_after_their_time_and_not_to_make_room() {
         // Each answer has a value of 1 MiB.
         let then = vec![Operation::Get(bytes("large")), Operation::Get(bytes("a"))];
         let command = Command { then, ..Command::default() }.encode();
-        apply(store, index, &encode_once(&bytes(&name.to_string()), &command, KeepValues::Yes))
+        apply(
+            store,
+            index,
+            &encode_with_retry_key(&bytes(&name.to_string()), &command, KeepValues::Yes),
+        )
     };
     apply(&mut store, 1, &encoded(&put("large", &"v".repeat(1 << 20))));
     let refused = (0..200).find(|name| write(&mut store, *name) == Reply::TooManyAnswers);
@@ -102,11 +106,11 @@ fn a_retry_key_has_1_to_128_bytes() {
         let action = LeaseAction::Revoke { id: 1 };
         let request = Request::Lease { action, key: None, retry_key: Some(retry_key.clone()) };
         assert_eq!(request.validate().is_ok(), is_valid);
-        let command = encode_once(&retry_key, &encoded(&delete("a")), KeepValues::Yes);
+        let command = encode_with_retry_key(&retry_key, &encoded(&delete("a")), KeepValues::Yes);
         assert_eq!(LogCommand::decode(&command).is_ok(), is_valid);
     }
     // A command with a retry key inside another one could exhaust the stack.
-    let once = |command: &Bytes| encode_once(&bytes("x"), command, KeepValues::Yes);
+    let once = |command: &Bytes| encode_with_retry_key(&bytes("x"), command, KeepValues::Yes);
     let nested = once(&once(&encoded(&delete("a"))));
     LogCommand::decode(&nested).expect_err("nested");
 }

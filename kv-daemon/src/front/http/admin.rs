@@ -101,7 +101,7 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, Refused
     Ok(reply::json(StatusCode::OK, &leader, context.pretty))
 }
 
-/// `POST /cluster/snapshot`: takes a snapshot now and deletes the log entries that it covers.
+/// `POST /cluster/snapshot`: takes a snapshot now and compacts the log.
 pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     #[derive(Serialize)]
     struct Taken {

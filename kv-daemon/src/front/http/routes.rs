@@ -1,5 +1,6 @@
 //! The table of all endpoints. Dispatch, `Allow`, the labels of metrics, `GET /openapi.json` and
-//! the page at `GET /` use it, so a new endpoint needs only a line here and a handler.
+//! the page at `GET /` use it, so a new endpoint needs an entry here, a handler, and its parameters
+//! in `openapi`.
 
 use std::fmt::Write as _;
 use std::future::Future;
@@ -67,7 +68,7 @@ pub enum Needed {
 }
 
 /// All routes. They are searched in this order, so the most frequent one comes first.
-pub static ROUTES: [Route; 31] = [
+pub static ROUTES: &[Route] = &[
     Route::new(
         "/kv/{key}",
         "one key",
@@ -332,7 +333,7 @@ impl Route {
 async fn page(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let mut text = status::welcome(context.node);
-    for route in &ROUTES {
+    for route in ROUTES {
         let methods: Vec<&str> = route.methods.iter().map(|(method, _)| *method).collect();
         let _ = writeln!(text, "{:16} {:18} {}", methods.join(" "), route.path, route.about);
     }

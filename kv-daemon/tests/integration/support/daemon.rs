@@ -67,7 +67,7 @@ impl Setup {
                 command.env_remove(name);
             }
         }
-        // Tests do not wait for a cluster that expects a new node.
+        // Form a cluster at once, without first waiting to be contacted by an existing one.
         command.env("KV_FORM_AFTER", "0s");
         command.args(["--id", &self.name, "--port", &self.port.to_string(), "--data-dir"]);
         command.arg(&self.data);
@@ -263,6 +263,8 @@ impl Drop for Daemon {
         // Nothing here may panic, because a failed test may already be unwinding.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        print_end_of_log(&self.setup.name, || self.stderr());
+        if self.setup.data.parent().is_some_and(Path::exists) {
+            print_end_of_log(&self.setup.name, || self.stderr());
+        }
     }
 }

@@ -156,7 +156,7 @@ impl Run {
                     let write = Write { snapshots: vec![mark], ..write(*id) };
                     self.write(&mut storage, &[write])?;
                 }
-                Step::Idle => storage.prove_last_batch()?,
+                Step::Idle => storage.seal_last_batch()?,
                 Step::NextSegment => {
                     if let Some(job) = storage.segment_job() {
                         storage.adopt(job.run()?);
@@ -205,7 +205,7 @@ impl Run {
         for (again, how) in [(image.durable_image(), "a power loss"), (image.clone(), "a restart")]
         {
             let (_, second) = open(&again).unwrap_or_else(|error| panic!("{case}, {how}: {error}"));
-            let difference = compare_twice(&recovered, &second);
+            let difference = compare_recoveries(&recovered, &second);
             assert_eq!(difference, Ok(()), "{case}: recovered twice, the second time after {how}");
         }
     }
@@ -213,7 +213,7 @@ impl Run {
 
 /// Checks that the second recovery returned the same as the first. It may lack entries before the
 /// snapshot, because the first one may have removed them.
-pub fn compare_twice(first: &Recovered, second: &Recovered) -> Result<(), String> {
+pub fn compare_recoveries(first: &Recovered, second: &Recovered) -> Result<(), String> {
     let model = Model {
         snapshot: first.snapshot.clone(),
         last: first.entries.last().map_or(first.log_start, |entry| entry.position),

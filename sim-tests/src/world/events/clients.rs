@@ -146,7 +146,8 @@ impl<A: App> World<A> {
                         self.marks.hit(Mark::ListContinued);
                         client.queue.push_front(open.planned);
                     }
-                    // The keys of leases are others, although they have the same numbers.
+                    // Lease operations map the same key numbers to different keys, so their answers
+                    // are not recorded.
                     if open.planned.kind != OpKind::Lease {
                         client.last_answers.insert(open.planned.key, answer.clone());
                     }

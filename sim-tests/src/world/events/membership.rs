@@ -121,7 +121,7 @@ impl<A: App> World<A> {
         if now < process.asked_at + ADMISSION_INTERVAL && process.asked_at.0 != 0 {
             return;
         }
-        let Some(address) = process.bootstrap.admission_from().map(str::to_owned) else { return };
+        let Some(address) = process.bootstrap.member_to_ask().map(str::to_owned) else { return };
         process.asked_at = now;
         let votes = host.flags != StartFlags::Join { votes: false };
         let packet =

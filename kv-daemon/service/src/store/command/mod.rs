@@ -24,7 +24,7 @@ use crate::key_range::KeyRange;
 use crate::request::{
     Condition, Expiry, ListQuery, Request, RevisionMatch, TTL_MS, TransactionResult,
 };
-use crate::store::answers::{KeepValues, encode_once};
+use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::ownership::WrongCluster;
 
 /// The maximum size of a transaction, in bytes, without its largest value. Each operation and
@@ -227,7 +227,7 @@ impl Command {
         let command =
             encoding::encode_lists(&compares, std::slice::from_ref(&operation), read.as_slice());
         Some(match request.retry_key() {
-            Some(retry_key) => encode_once(retry_key, &command, KeepValues::No),
+            Some(retry_key) => encode_with_retry_key(retry_key, &command, KeepValues::No),
             None => command,
         })
     }
