@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::tls::provider;
+use kv_client::token::check_prefixes;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -29,6 +30,8 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
         let _ = write!(digest, "{byte:02x}");
     }
     let role = format!("{role:?}").to_lowercase();
+    // Servers would refuse the whole file, and keep the tokens that are removed from it later.
+    check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
     let mut options = OpenOptions::new();
     let added = options.append(true).create(true).mode(0o600).open(&file);

@@ -58,6 +58,7 @@ mod route_cache;
 mod shard_map;
 pub mod stream;
 pub mod tls;
+pub mod token;
 pub mod url;
 mod watch;
 

@@ -90,6 +90,11 @@ impl SecurityFlags {
                     .to_owned(),
             );
         }
+        if has_peers && nodes.is_none() && self.auth_file.is_some() {
+            let why = "with --auth-file, nodes have to recognize each other: give --peer-cert, \
+                       --peer-key and --peer-ca";
+            return Err(why.to_owned());
+        }
         if !self.insecure {
             if !is_local && clients.is_none() && self.auth_file.is_none() {
                 return Err("this node would listen to the network with neither TLS nor tokens: give --tls-cert \
@@ -99,11 +104,6 @@ impl SecurityFlags {
             if has_peers && nodes.is_none() && !is_local {
                 return Err("everybody in the network could act as a node of this cluster: give --peer-cert, \
                             --peer-key and --peer-ca, or --insecure if that is intended"
-                    .to_owned());
-            }
-            if has_peers && nodes.is_none() && self.auth_file.is_some() {
-                return Err("with --auth-file, nodes have to recognize each other: give --peer-cert, --peer-key and \
-                            --peer-ca"
                     .to_owned());
             }
         }
@@ -121,9 +121,10 @@ impl SecurityFlags {
 }
 
 impl SecurityConfig {
-    /// Whether everybody who can connect may act as a node.
+    /// Whether everybody who can connect may act as a node. Never with tokens, because nodes need
+    /// none.
     pub fn trusts_everybody(&self) -> bool {
-        self.nodes.is_none() && (self.insecure || self.is_local && self.tokens.is_none())
+        self.nodes.is_none() && self.tokens.is_none() && (self.insecure || self.is_local)
     }
 }
 
@@ -147,6 +148,9 @@ mod tests {
         let tokens = SecurityFlags { auth_file: file(), ..none.clone() };
         assert_eq!(checked(&tokens, false, false), Ok(false));
         assert!(checked(&tokens, true, true).unwrap_err().contains("--peer-cert"));
+        let both = SecurityFlags { insecure: true, ..tokens.clone() };
+        assert_eq!(checked(&both, false, false), Ok(false));
+        assert!(checked(&both, false, true).unwrap_err().contains("--peer-cert"));
         let tls = SecurityFlags { tls_cert: file(), tls_key: file(), ..none };
         assert_eq!(checked(&tls, false, false), Ok(false));
         assert!(checked(&tls, false, true).unwrap_err().contains("--peer-cert"));

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, ORIGIN, RETRY_AFTER};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
@@ -26,7 +26,7 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use warp::http::{self, HeaderMap, Request, StatusCode};
+use warp::http::{self, HeaderMap, Method, Request, StatusCode};
 use warp::reply::Response;
 use warp::{Filter, Rejection};
 
@@ -40,6 +40,11 @@ const TOO_MANY_CONNECTIONS: &str = "{\"type\":\"urn:kv:connections\",\
 \"title\":\"too many connections\",\
 \"status\":503,\"detail\":\"Close idle connections or try again in a second.\",\
 \"outcome\":\"not_applied\",\"retry_after_ms\":1000}\n";
+
+const ANOTHER_SITE: &str = "{\"type\":\"urn:kv:denied\",\
+\"title\":\"a web page of another site has sent this request\",\
+\"status\":403,\"detail\":\"Send it from a program, without the header Origin.\",\
+\"outcome\":\"not_applied\"}\n";
 
 /// The number of connections that are reserved for other nodes, in case clients use all others.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
@@ -276,7 +281,9 @@ async fn serve(
         let guard = ResponseGuard(Arc::clone(&timer));
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();
-        let refusal = if path.starts_with(PEER_PATH_PREFIX) {
+        let refusal = if is_from_another_site(&request) {
+            Some((StatusCode::FORBIDDEN, ANOTHER_SITE.into()))
+        } else if path.starts_with(PEER_PATH_PREFIX) {
             (!caller.may_act_as_node).then(|| (StatusCode::FORBIDDEN, only_for_nodes().into()))
         } else {
             let is_allowed = allowed == AllowedRequests::All || LIVENESS_PATHS.contains(&path);
@@ -377,6 +384,15 @@ fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     let names_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
     let wants_json = || headers.get_all(ACCEPT).iter().any(names_json);
     FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
+}
+
+/// Whether a browser sends this write for a page of another site (cross-site request forgery).
+/// Before other writes than POST, browsers ask for permission, which is never given.
+fn is_from_another_site(request: &Request<Incoming>) -> bool {
+    let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+    request.method() == Method::POST
+        && header(ORIGIN)
+            .is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != header(HOST))
 }
 
 /// Tells the timer when hyper has taken the whole response, or has dropped it.

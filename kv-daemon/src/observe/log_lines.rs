@@ -36,6 +36,8 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         builder.parse_filters(&with_our_targets(&filter));
     }
+    // A quieter `RUST_LOG` must not hide who has changed something.
+    builder.filter_module("audit", log::LevelFilter::Info);
     match format {
         LogFormat::Text => {
             builder.format_timestamp(Some(TimestampPrecision::Millis));

@@ -58,7 +58,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("DELETE", "/cluster/nodes/x", "a"),
     ("GET", "/cluster/leader", "r"),
     ("POST", "/cluster/leader", "a"),
-    ("GET", "/cluster/digest?index=1", "r"),
+    ("GET", "/cluster/digest?index=1", "a"),
     ("POST", "/cluster/digest", "a"),
     ("POST", "/cluster/snapshot", "a"),
     ("GET", "/carp", "r"),
@@ -81,7 +81,8 @@ fn every_endpoint_checks_who_asks() {
     let writer = token("writer", &["--role", "write"]);
     let admin = token("admin", &["--role", "admin"]);
     let other = token("other", &["--role", "write", "--prefix", "log/"]);
-    let node = OneNode::start(&format!("--auth-file {file}"));
+    // The container image sets `--insecure`, which must not weaken tokens.
+    let node = OneNode::start(&format!("--insecure --auth-file {file}"));
     // Without a body, all writes except of keys are invalid, so nothing is changed. They are refused before that.
     let ask = |method: &str, target: &str, token: &str| {
         let authorization = format!("Authorization: Bearer {token}");
@@ -177,6 +178,49 @@ fn every_endpoint_checks_who_asks() {
     };
     assert_eq!(run("", &["get", "late/a"]).code, Some(7));
     assert_eq!(run(&writer, &["lock", "x", "--", "true"]).code, Some(0));
+}
+
+#[test]
+fn a_page_of_another_site_cannot_write() {
+    let node = OneNode::start("");
+    for (origin, status) in [("http://evil.example", 403), ("null", 403), ("http://db:1", 200)] {
+        let mut connection = node.connect();
+        let head = format!("POST /txn HTTP/1.1\r\nhost: db:1\r\norigin: {origin}\r\n");
+        connection.send(format!("{head}content-length: 2\r\n\r\n{{}}").as_bytes()).unwrap();
+        assert_eq!(connection.receive("POST").unwrap().status, status, "{origin}");
+    }
+}
+
+#[test]
+fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("tokens").display().to_string();
+    let bearer =
+        |name| format!("Authorization: Bearer {}", new_token(&file, name, &["--role", "write"]));
+    let stays = bearer("stays");
+    let one_token = fs::read(&file).unwrap();
+    let leaves = bearer("leaves");
+    // The node would not start with this line.
+    assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    for (token, revision) in [(&stays, 1), (&leaves, 2), (&stays, 1)] {
+        let put = node.ask("PUT", "/kv/a", &[token, "Idempotency-Key: same"], b"1");
+        assert_eq!(put.json()["revision"], revision);
+    }
+
+    let open = |target: &str| {
+        let mut connection = node.connect();
+        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{leaves}\r\n\r\n");
+        connection.send(request.as_bytes()).unwrap();
+        connection
+    };
+    let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=2"));
+    let watches = || node.ask("GET", "/metrics", &[&stays], b"").metric("kv_watchers");
+    wait_until("both wait", || watches() == 2);
+    fs::write(&file, one_token).unwrap();
+    wait_until("the watch has ended", || watches() == 1);
+    node.ask("PUT", "/kv/a", &[&stays], b"secret");
+    assert_eq!(long_poll.receive("GET").unwrap().status, 401);
 }
 
 /// The directory of a test, with authorities and certificates.

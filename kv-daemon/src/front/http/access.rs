@@ -18,6 +18,7 @@ use warp::http::{HeaderMap, StatusCode};
 use super::reply::Problem;
 use super::request::Refused;
 use kv_client::from_files::FromFiles;
+use kv_client::token::check_prefixes;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{LeaseAction, Request};
 use kv_service::store::command::Command;
@@ -43,6 +44,8 @@ pub struct Tokens(BTreeMap<Vec<u8>, Arc<Access>>);
 pub struct Access {
     /// The name of the client, for the log.
     pub name: String,
+    /// The SHA-256 of the token.
+    digest: Vec<u8>,
     role: Role,
     /// Only keys that begin with one of these; all if there are none.
     prefixes: Vec<Bytes>,
@@ -75,18 +78,16 @@ impl Tokens {
                 serde_json::from_str(line).map_err(|error| invalid(error.to_string()))?;
             let digest = from_hex(&sha256)
                 .ok_or_else(|| invalid("`sha256` is not 64 hex digits".to_owned()))?;
-            if role == Role::Admin && !prefixes.is_empty() {
-                return Err(invalid("an admin cannot be limited to prefixes".to_owned()));
-            }
-            if let Some(prefix) = prefixes.iter().find(|it| it.ends_with(char::is_alphanumeric)) {
-                let why =
-                    format!("the prefix `{prefix}` also covers `{prefix}x`: write `{prefix}/`");
-                return Err(invalid(why));
-            }
+            check_prefixes(&prefixes, role == Role::Admin).map_err(invalid)?;
             let prefixes = prefixes.into_iter().map(Bytes::from).collect();
-            tokens.insert(digest, Arc::new(Access { name, role, prefixes }));
+            tokens.insert(digest.clone(), Arc::new(Access { name, digest, role, prefixes }));
         }
         Ok(Tokens(tokens))
+    }
+
+    /// Whether this token is in the file, with the same rights.
+    pub fn contains(&self, access: &Access) -> bool {
+        self.0.get(&access.digest).is_some_and(|current| **current == *access)
     }
 
     /// Finds the client that sends a request: by `Authorization: Bearer TOKEN`, or by the name and
@@ -118,6 +119,13 @@ impl Tokens {
 }
 
 impl Access {
+    /// Combines an `Idempotency-Key` with the name of the client, so that no other client can use up
+    /// the key or get its answer.
+    pub fn retry_key(&self, key: &[u8]) -> Bytes {
+        let digest = Sha256::new().chain_update(Sha256::digest(&self.name)).chain_update(key);
+        Bytes::copy_from_slice(&digest.finalize())
+    }
+
     pub fn check_role(&self, needed: Role) -> Result<(), Refused> {
         match needed <= self.role {
             true => Ok(()),
@@ -233,7 +241,8 @@ mod tests {
     #[test]
     fn prefixes_limit_ranges_too() {
         let prefixes = vec![Bytes::from("app/"), Bytes::from("log:")];
-        let access = Access { name: "web".to_owned(), role: Role::Read, prefixes };
+        let access =
+            Access { name: "web".to_owned(), digest: Vec::new(), role: Role::Read, prefixes };
         let range = |start: &str, end: &str| KeyRange {
             start: Bytes::copy_from_slice(start.as_bytes()),
             end: Bytes::copy_from_slice(end.as_bytes()),

@@ -20,7 +20,7 @@ static BACKUP: HeaderValue = HeaderValue::from_static("application/vnd.kv.backup
 
 pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let permit = Arc::clone(&context.api.long_reads).try_acquire_owned();
+    let permit = Arc::clone(&context.api.backups).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
     let store = lists::view(context.node, context.deadline, ReadLevel::Linearizable).await?;
     let status = context.serving()?.handle.status();

@@ -87,7 +87,7 @@ async fn answer<'a>(
         problem.into_response(&ProblemContext::of(&api.node), pretty)
     });
     if let (Some((route, _)), Some(caller)) = (found, caller)
-        && route.needed(method.as_str()) == Needed::Role(Role::Admin)
+        && is_audited(route, method)
     {
         audit((method, path), caller, client.as_deref(), response.status());
     }
@@ -174,7 +174,13 @@ fn authorize(
     client.insert(tokens.get().authenticate(headers)?).check_role(role)
 }
 
-/// Logs who has sent a request that needs an administrator, and the answer.
+/// Whether a request needs an administrator, or deletes a range of keys.
+fn is_audited(route: &Route, method: &Method) -> bool {
+    route.needed(method.as_str()) == Needed::Role(Role::Admin)
+        || (*method == Method::DELETE && route.path == "/kv")
+}
+
+/// Logs who has sent a request, and the answer.
 fn audit(
     (method, path): (&Method, &str),
     caller: Caller,

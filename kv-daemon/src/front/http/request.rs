@@ -31,7 +31,7 @@ use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
 /// What a handler returns instead of a response. Boxed, because it is large and rare.
 pub type Refused = Box<Problem>;
 
-/// How many backups and lists as lines may be sent at a time.
+/// How many lists as lines may be sent at a time, and how many backups.
 const LONG_READS_MAX: usize = 4;
 
 /// The state that all requests share.
@@ -43,9 +43,11 @@ pub struct HttpApi {
     /// Limits the memory of all large JSON responses together. Raw values do not count, because the
     /// store shares them.
     pub response_budget: Budget,
-    /// Limits backups and lists as lines. Each holds a view of the store, which keeps deleted
+    /// Limits lists as lines. Each holds a view of the store, which keeps deleted
     /// values in memory until everything is sent.
     pub long_reads: Arc<Semaphore>,
+    /// The same for backups, so that slow readers of lists cannot prevent one.
+    pub backups: Arc<Semaphore>,
     /// The tokens of clients; `None`: they need none.
     pub tokens: Option<FromFiles<Tokens>>,
     /// Requests by route, method and status.
@@ -95,11 +97,17 @@ impl HttpApi {
             limits,
             body_budget,
             long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            backups: Arc::new(Semaphore::new(LONG_READS_MAX)),
             tokens,
             metrics: HttpMetrics::default(),
             served_by,
             background: Handle::current(),
         }
+    }
+
+    /// Whether the token of a request was removed or changed since the request began.
+    pub fn is_revoked(&self, access: Option<&Access>) -> bool {
+        self.tokens.as_ref().zip(access).is_some_and(|(tokens, it)| !tokens.get().contains(it))
     }
 
     /// Carries out work that takes long on a thread that serves no connections.
@@ -184,14 +192,17 @@ impl<'a> RequestContext<'a> {
         })
     }
 
-    /// The value of `Idempotency-Key`.
+    /// The retry key that `Idempotency-Key` stands for.
     pub fn retry_key(&self) -> Result<Option<Bytes>, Refused> {
         let key = self.headers.get(&IDEMPOTENCY_KEY);
         match key.map(HeaderValue::as_bytes) {
             Some(key) if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) => {
                 Err(bad_param("`Idempotency-Key` is 1 to 128 bytes long".to_owned()))
             }
-            key => Ok(key.map(Bytes::copy_from_slice)),
+            key => Ok(key.map(|key| match &self.access {
+                Some(access) => access.retry_key(key),
+                None => Bytes::copy_from_slice(key),
+            })),
         }
     }
 

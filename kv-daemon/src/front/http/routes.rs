@@ -163,6 +163,8 @@ pub static ROUTES: &[Route] = &[
         "to compare the data of all nodes",
         &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
     )
+    // A digest can be fetched only once.
+    .users(Users::Admins)
     .timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/snapshot",

@@ -15,6 +15,7 @@ use warp::Reply;
 use warp::http::{HeaderName, HeaderValue};
 use warp::sse;
 
+use super::access::Access;
 use super::lists::key_range;
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, Refused, RequestContext, bad_param};
@@ -76,6 +77,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let ready = watch.read(&serving.store).map_err(compacted)?.into();
     let events = Events {
         api: Arc::clone(context.api),
+        access: context.access.clone(),
         open,
         watch,
         ready,
@@ -126,6 +128,10 @@ pub async fn wait_for_change(
             break;
         }
     }
+    // The token may have been removed or changed in the meantime.
+    if let (Some(tokens), Some(_)) = (&context.api.tokens, &context.access) {
+        tokens.get().authenticate(context.headers)?.check_range(watch.range())?;
+    }
     context.deadline += begin.elapsed();
     Ok(())
 }
@@ -160,6 +166,7 @@ fn after(last_seen: &str) -> Result<EventId, Refused> {
 /// The events of one watch, while they are sent.
 struct Events {
     api: Arc<HttpApi>,
+    access: Option<Arc<Access>>,
     open: OpenWatch,
     watch: Watch,
     /// Events that were read and not sent yet.
@@ -182,6 +189,9 @@ impl Events {
         }
         let progress_at = Instant::now() + PROGRESS_INTERVAL;
         loop {
+            if self.api.is_revoked(self.access.as_deref()) {
+                return None;
+            }
             if let Some(event) = self.ready.pop_front() {
                 return Some((self.render(&event).await, Some(self)));
             }
