@@ -228,9 +228,12 @@ fn decode_extras(bytes: &[u8]) -> Result<(Extras, usize), DecodeError> {
     const fn limit(encoded: usize) -> usize {
         8 * encoded
     }
+    const TINY: usize = 128 << 10;
     const SHORT: usize = 4 << 20;
     const LONG: usize = 128 << 20;
-    if bytes.len() <= SHORT {
+    if bytes.len() <= TINY {
+        decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(TINY) }>())
+    } else if bytes.len() <= SHORT {
         decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(SHORT) }>())
     } else if bytes.len() <= LONG {
         decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(LONG) }>())
