@@ -24,6 +24,7 @@ use kv_service::request::{
 use kv_service::store::command::{Command, Reply};
 use kv_service::store::ownership::ShardCommand;
 use kv_service::store::{LeaseCommand, LogCommand};
+use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL};
 use raft_core::codec::encode_frame;
 use raft_core::membership::{Member as Node, Membership};
 use raft_core::message::{Body, Message};
@@ -137,6 +138,7 @@ fn messages() -> Vec<Seed> {
         ("frames", "heartbeat", heartbeat[8..].to_vec()),
         ("frames", "snapshot-chunk", chunk[8..].to_vec()),
         ("frames", "pre-vote-reply", reply[8..].to_vec()),
+        ("forwarding", "put", [&[1; 37][..], &encode_request(&put).to_bytes()].concat()),
         ("requests", "put", encode_request(&put).to_bytes().to_vec()),
         ("requests", "list", encode_request(&list).to_bytes().to_vec()),
         ("requests", "lease", encode_request(&lease).to_bytes().to_vec()),
@@ -297,6 +299,15 @@ fn texts() -> Vec<Seed> {
     };
     let table = "Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: 7\r\nArrayName: kv\r\n\
                  ListTTL: 600\r\n\r\none 10.0.0.1 7001 http://10.0.0.1/t agent/1 60 UP 100 0\r\n";
+    let identity = Identity { node_id: NodeId(4), name: "node4".into(), address: "four:1".into() };
+    let hello = Hello {
+        set: vec![identity.clone()],
+        identity,
+        state: NodeState::Fresh { digest: None },
+        peers: vec!["one:1".into()],
+        protocol: PROTOCOL,
+        version: "1".into(),
+    };
     vec![
         ("transaction", "every-operation", TRANSACTION.into()),
         ("shard-map", "complete", shard_map().to_json().into()),
@@ -305,5 +316,13 @@ fn texts() -> Vec<Seed> {
         ("redirect", "two", moved.to_json().into()),
         ("carp-table", "one-member", table.into()),
         ("query", "revision", "app/a%20b%FF?rev=%37".into()),
+        ("headers", "tags", r#""7", W/"9""#.into()),
+        ("headers", "basic", "Basic d2ViOnNlY3JldA==".into()),
+        ("headers", "bearer", "Bearer secret".into()),
+        ("headers", "event", "7.4294967295".into()),
+        ("headers", "address", "[::1]:8001".into()),
+        ("bodies", "grant", r#"{"ttl":"30s","id":7}"#.into()),
+        ("bodies", "add", r#"{"address":"localhost:8004","id":"node4","voter":false}"#.into()),
+        ("bodies", "hello", serde_json::to_vec(&hello).unwrap()),
     ]
 }

@@ -1,7 +1,7 @@
 //! `kv token new`: makes a token, and adds it to the file that servers read with `--auth-file`.
 
 use std::fmt::Write as _;
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -33,9 +33,11 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
     // Servers would refuse the whole file, and keep the tokens that are removed from it later.
     check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
+    let lacks_line_end = fs::read(&file).is_ok_and(|old| old.last().is_some_and(|it| *it != b'\n'));
+    let line_end = if lacks_line_end { "\n" } else { "" };
     let mut options = OpenOptions::new();
     let added = options.append(true).create(true).mode(0o600).open(&file);
-    let added = added.and_then(|mut file| writeln!(file, "{line}"));
+    let added = added.and_then(|mut file| writeln!(file, "{line_end}{line}"));
     added.map_err(|error| CliError::file(&file, error))?;
     let mut out = output::stdout();
     writeln!(out, "{token}")?;

@@ -65,7 +65,7 @@ impl<T> fmt::Debug for FromFiles<T> {
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
-        let found = fs::metadata(path).ok()?;
+        let found = fs::File::open(path).ok()?.metadata().ok()?;
         Some((found.modified().ok()?, found.len()))
     };
     paths.iter().map(stamp).collect()

@@ -1,6 +1,7 @@
 //! The names of the headers that both sides of a connection use. `docs/http-api.md` describes them.
 
 use hyper::header::HeaderName;
+use kv_service::request::EventId;
 
 /// The revision of the store that a response reflects, or that a write created.
 pub static REVISION: HeaderName = HeaderName::from_static("kv-revision");
@@ -23,3 +24,34 @@ pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 /// The cluster that answers has released every slot that it lost up to this epoch
 /// ([`carp::ownership::MapProgress::released_up_to`]).
 pub static RELEASED: HeaderName = HeaderName::from_static("carp-released");
+
+/// The revisions in a line of `If-Match` or `If-None-Match`, such as `"7", W/"9"`. `None` if it is
+/// not a list of tags.
+pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
+    let (mut revisions, mut rest) = (Vec::new(), line.trim());
+    while !rest.is_empty() {
+        let weak = rest.strip_prefix("W/");
+        let (tag, after) = weak.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
+        // Any other tag is valid too, but no key has it, so it matches nothing.
+        let ours = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
+        revisions.extend(ours.filter(|_| accepts_weak || weak.is_none()));
+        rest = after.trim_start();
+        if !rest.is_empty() {
+            rest = Some(rest.strip_prefix(',')?.trim_start()).filter(|it| !it.is_empty())?;
+        }
+    }
+    Some(revisions)
+}
+
+/// The position after the event that `Last-Event-ID` names. An id without a number stands for a
+/// whole revision.
+pub fn position_after(last_event_id: &str) -> Option<EventId> {
+    let EventId { revision, number } = match last_event_id.parse() {
+        Ok(revision) => EventId { revision, number: u32::MAX },
+        Err(_) => last_event_id.parse().ok()?,
+    };
+    Some(match number.checked_add(1) {
+        Some(number) => EventId { revision, number },
+        None => EventId { revision: revision.checked_add(1)?, number: 0 },
+    })
+}

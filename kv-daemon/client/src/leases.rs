@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::Client;
 use crate::classify::Access;
 use crate::error::Error;
-use crate::json::lease::LeaseJson;
+use crate::json::lease::{GrantRequest, LeaseJson};
 use crate::keys::{Deleted, parse_json};
 use crate::pool::Call;
 use crate::url::push_param;
@@ -32,7 +32,8 @@ impl Client {
             id: u64,
         }
         let mut call = lease_call(Method::POST, "/leases", key);
-        call.body = json!({ "ttl": format!("{}ms", ttl.as_millis()) }).to_string().into();
+        let ttl = format!("{}ms", ttl.as_millis());
+        call.body = json!(GrantRequest { ttl, id: 0 }).to_string().into();
         self.add_retry_key(&mut call);
         let granted: Granted =
             parse_json(&self.request(non_empty(key), Access::Write, call).await?)?;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::Client;
 use crate::error::Error;
+use crate::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use crate::keys::parse_json;
 use crate::pool::{Call, Reply};
 use crate::url::member_path;
@@ -29,7 +30,8 @@ impl Client {
     /// # Errors
     /// After [`Error::InvalidRequest`], the node was not added, and the error says why.
     pub async fn add_member(&self, name: &str, address: &str, votes: bool) -> Result<Value, Error> {
-        let body = json!({ "id": name, "address": address, "voter": votes });
+        let body =
+            json!(AddRequest { address: address.into(), id: Some(name.into()), voter: votes });
         parse_json(&self.change_members(Method::POST, "/cluster/nodes?wait", Some(&body)).await?)
     }
 
@@ -39,9 +41,8 @@ impl Client {
     /// As [`Client::add_member`].
     pub async fn promote_member(&self, name: &str) -> Result<Value, Error> {
         let target = format!("{}?wait", member_path(name));
-        parse_json(
-            &self.change_members(Method::PATCH, &target, Some(&json!({ "voter": true }))).await?,
-        )
+        let body = json!(UpdateRequest { address: None, voter: Some(true) });
+        parse_json(&self.change_members(Method::PATCH, &target, Some(&body)).await?)
     }
 
     /// Removes a member. Returns whether it is removed already; if not, the removal goes on.
@@ -59,7 +60,7 @@ impl Client {
     /// # Errors
     /// As [`Client::add_member`].
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<NewLeader, Error> {
-        let body = json!({ "id": to });
+        let body = json!(TransferRequest { id: to.map(str::to_owned) });
         parse_json(&self.change_members(Method::POST, "/cluster/leader", Some(&body)).await?)
     }
 

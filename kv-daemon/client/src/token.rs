@@ -1,4 +1,32 @@
-//! The rules for a line of `--auth-file`. `kv token new` writes such lines, and servers read them.
+//! Tokens: how a request carries one, and the rules for a line of `--auth-file`. `kv token new`
+//! writes such lines, and servers read them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+/// What a client shows to a server.
+#[derive(PartialEq, Eq)]
+pub struct Credentials {
+    /// The name of the client, if it has sent one.
+    pub name: Option<String>,
+    /// Its token.
+    pub token: String,
+}
+
+impl Credentials {
+    /// Reads the value of `Authorization`: `Bearer TOKEN`, the token alone, or the name and the token
+    /// as a browser sends them (`Basic`).
+    pub fn parse(authorization: &str) -> Option<Credentials> {
+        let (scheme, value) = authorization.split_once(' ').unwrap_or(("bearer", authorization));
+        if scheme.eq_ignore_ascii_case("basic") {
+            let decoded = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
+            let (name, token) = decoded.split_once(':')?;
+            return Some(Credentials { name: Some(name.to_owned()), token: token.to_owned() });
+        }
+        let token = value.trim().to_owned();
+        scheme.eq_ignore_ascii_case("bearer").then_some(Credentials { name: None, token })
+    }
+}
 
 /// Checks the prefixes to which a token is limited.
 ///
@@ -7,6 +35,9 @@
 pub fn check_prefixes(prefixes: &[String], is_admin: bool) -> Result<(), String> {
     if is_admin && !prefixes.is_empty() {
         return Err("an admin cannot be limited to prefixes".to_owned());
+    }
+    if prefixes.iter().any(String::is_empty) {
+        return Err("an empty prefix covers all keys: leave it out if that is meant".to_owned());
     }
     match prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
         Some(it) => Err(format!("the prefix `{it}` also covers `{it}x`: write `{it}/`")),

@@ -21,6 +21,7 @@ pub mod backup;
 pub mod call;
 pub mod codec;
 mod destination;
+pub mod frame;
 pub mod key_range;
 pub mod params;
 pub mod quota;

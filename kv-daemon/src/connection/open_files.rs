@@ -9,16 +9,17 @@ use crate::connection::accept::PEER_CONNECTIONS_MAX;
 /// For the log, snapshots and threads, and for the connections that this node opens to others.
 const OWN_FILES: u64 = 128;
 const RESERVED_FILES: u64 = OWN_FILES + PEER_CONNECTIONS_MAX as u64 + IDLE_CONNECTIONS_MAX as u64;
-/// The client's connection, and one to another cluster in case its request is forwarded.
-const FILES_PER_CLIENT: u64 = 2;
+/// For this many clients, the node may have one request to another cluster in progress. Each such
+/// request needs a connection.
+pub const CLIENTS_PER_REMOTE_REQUEST: usize = 2;
 /// A node that cannot serve this many clients refuses to start.
-const CLIENTS_MIN: u64 = 16;
+const CLIENTS_MIN: usize = 16;
 
 /// Raises the limit on open files if `wanted` clients need more. Returns how many clients can
 /// connect. The error says what to do.
 pub fn limit_clients(wanted: usize) -> Result<usize, String> {
     let limit = getrlimit(Resource::Nofile);
-    let needed = RESERVED_FILES + FILES_PER_CLIENT * wanted as u64;
+    let needed = files_for(wanted);
     let mut files = limit.current.unwrap_or(u64::MAX);
     if files < needed {
         let raised = limit.maximum.unwrap_or(u64::MAX).min(needed);
@@ -27,16 +28,20 @@ pub fn limit_clients(wanted: usize) -> Result<usize, String> {
             files = raised;
         }
     }
-    let clients = (files.saturating_sub(RESERVED_FILES) / FILES_PER_CLIENT).min(wanted as u64);
+    let clients = (1..=wanted).rfind(|clients| files_for(*clients) <= files).unwrap_or(0);
     let advice = "raise it with `ulimit -n`, or with LimitNOFILE= in a systemd unit";
     if clients < CLIENTS_MIN {
-        let files_min = RESERVED_FILES + FILES_PER_CLIENT * CLIENTS_MIN;
+        let files_min = files_for(CLIENTS_MIN);
         return Err(format!(
             "only {files} files can be open, at least {files_min} are needed: {advice}"
         ));
     }
-    if clients < wanted as u64 {
+    if clients < wanted {
         log::warn!("only {files} files can be open, so at most {clients} clients: {advice}");
     }
-    Ok(clients as usize)
+    Ok(clients)
+}
+
+fn files_for(clients: usize) -> u64 {
+    RESERVED_FILES + (clients + clients.div_ceil(CLIENTS_PER_REMOTE_REQUEST)) as u64
 }

@@ -68,8 +68,9 @@ impl ConnectionSecurity {
     pub fn read(config: &SecurityConfig) -> Result<ConnectionSecurity, String> {
         let server = |own: &CertificateFiles, authorities: Option<&PathBuf>, protocol| {
             let paths = [&own.certificate, &own.key].into_iter().chain(authorities).cloned();
-            let (own, authorities) = (own.clone(), authorities.cloned());
+            let (own, authorities, config) = (own.clone(), authorities.cloned(), config.clone());
             FromFiles::read(paths.collect(), move || {
+                check_authorities_differ(&config)?;
                 server_config(&own, authorities.as_ref(), protocol)
             })
         };
@@ -183,6 +184,25 @@ pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
         Ok(true) => log::info!("{what} have changed, and the new ones are in use"),
         Err(error) => log::error!("{what} stay as they were: {error}"),
     }
+}
+
+/// Otherwise every client with a certificate could act as a node, and would need no token.
+fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
+    let (Some((_, Some(clients))), Some(nodes)) = (&config.clients, &config.nodes) else {
+        return Ok(());
+    };
+    let keys = |path| {
+        read_authorities(path).map(|it| it.roots.into_iter().map(|it| it.subject_public_key_info))
+    };
+    let of_nodes: Vec<_> = keys(&nodes.authorities)?.collect();
+    if keys(clients)?.any(|key| of_nodes.contains(&key)) {
+        return Err(
+            "--tls-client-ca and --peer-ca have the same authority, so every client could \
+                    act as a node: sign the certificates of clients with another one"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 fn server_config(

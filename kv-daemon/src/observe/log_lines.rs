@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use env_logger::{Builder, Env, Target, TimestampPrecision};
+use env_logger::{Builder, Target, TimestampPrecision};
 use serde::Serialize;
 
 use crate::config::LogFormat;
@@ -31,11 +31,11 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     // By default env_logger uses colors only if it writes to a terminal itself.
     let has_colors = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let write_style = if has_colors { "always" } else { "never" };
-    let env = Env::default().default_filter_or("info").default_write_style_or(write_style);
-    let mut builder = Builder::from_env(env);
-    if let Ok(filter) = std::env::var("RUST_LOG") {
-        builder.parse_filters(&with_our_targets(&filter));
-    }
+    let mut builder = Builder::new();
+    builder.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or(write_style.to_owned()));
+    let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
+    // A pattern after `/` is left out, because it would apply to the audit lines too.
+    builder.parse_filters(&with_our_targets(filter.split('/').next().unwrap_or_default()));
     // A quieter `RUST_LOG` must not hide who has changed something.
     builder.filter_module("audit", log::LevelFilter::Info);
     match format {

@@ -338,7 +338,7 @@ mod tests {
 
     fn new_node(tls: NodeTls) -> KvNode {
         let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
-        let sharding = ShardingState::new(None, None, None);
+        let sharding = ShardingState::new(None, None, None, 1);
         KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null)
     }
 

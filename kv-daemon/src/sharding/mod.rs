@@ -61,11 +61,12 @@ impl ShardingState {
         name: Option<MemberId>,
         initial_map: Option<InitialMap>,
         tls: Option<Arc<ClientTls>>,
+        remote_requests_max: usize,
     ) -> ShardingState {
         ShardingState {
             name,
             initial_map,
-            remote: RemoteClusters::new(tls),
+            remote: RemoteClusters::new(tls, remote_requests_max),
             forwarded: AtomicU64::new(0),
             misdirected: AtomicU64::new(0),
             epoch: watch::channel(0).0,

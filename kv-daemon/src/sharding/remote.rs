@@ -15,6 +15,8 @@ use carp::ownership::{MapProgress, RemoteCluster};
 use carp::{Epoch, MemberId, ShardMap};
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
 
 use kv_client::ServerUrl;
 use kv_client::headers::{CLUSTER, EPOCH, FORWARDED, RELEASED, SERVED_BY, TIME_LEFT};
@@ -46,6 +48,8 @@ pub struct ClusterReport {
 #[derive(Debug)]
 pub struct RemoteClusters {
     pool: Pool,
+    /// Limits the requests in progress, because each needs an open file.
+    permits: Semaphore,
     /// For each cluster, which of its URLs to try first: the one that answered last, or the one
     /// after it if the connection has failed since.
     preferred: Mutex<BTreeMap<MemberId, usize>>,
@@ -54,8 +58,9 @@ pub struct RemoteClusters {
 impl RemoteClusters {
     /// `tls` has the certificates between nodes, if they use TLS. All clusters have the same
     /// authority.
-    pub fn new(tls: Option<Arc<ClientTls>>) -> RemoteClusters {
-        RemoteClusters { pool: Pool::new(tls, None), preferred: Mutex::default() }
+    pub fn new(tls: Option<Arc<ClientTls>>, requests_max: usize) -> RemoteClusters {
+        let permits = Semaphore::new(requests_max);
+        RemoteClusters { pool: Pool::new(tls, None), permits, preferred: Mutex::default() }
     }
 
     /// Forwards a request to a node of `cluster`, which is asked to answer by `deadline`, and waits
@@ -78,7 +83,7 @@ impl RemoteClusters {
         call.headers.insert(&TIME_LEFT, HeaderValue::from(left));
         for (position, url) in self.urls_in_order(cluster, urls) {
             let mut epoch = None;
-            let forwarded = match self.pool.exchange(&url, &call, give_up_at).await {
+            let forwarded = match self.exchange(&url, &call, give_up_at).await {
                 Ok(reply) => {
                     epoch = reply.number(&EPOCH);
                     result_of(reply)
@@ -114,7 +119,7 @@ impl RemoteClusters {
     ) -> Result<Reply, String> {
         let mut last_error = "the shard map has no valid URL for it".to_owned();
         for (position, url) in self.urls_in_order(cluster, urls) {
-            match self.pool.exchange(&url, call, Instant::now() + timeout).await {
+            match self.exchange(&url, call, Instant::now() + timeout).await {
                 Ok(reply) if !reply.status.is_server_error() => {
                     self.prefer(cluster, position);
                     return Ok(reply);
@@ -159,6 +164,18 @@ impl RemoteClusters {
             _ => None,
         };
         Ok(ClusterReport { progress, map })
+    }
+
+    async fn exchange(
+        &self,
+        url: &ServerUrl,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<Reply, ExchangeError> {
+        let Ok(_permit) = timeout_at(deadline.into(), self.permits.acquire()).await else {
+            return Err(ExchangeError::NothingSent("too many requests to other clusters".into()));
+        };
+        self.pool.exchange(url, call, deadline).await
     }
 
     /// The URLs with their positions, beginning with the preferred one. URLs that are not valid are
@@ -227,6 +244,20 @@ mod tests {
             headers.insert(&SERVED_BY, HeaderValue::from_static("node1"));
         }
         Reply { status, headers, body }
+    }
+
+    #[tokio::test]
+    async fn a_request_beyond_the_limit_opens_no_connection() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url: ServerUrl = silent.local_addr().unwrap().to_string().parse().unwrap();
+        let (remote, call) = (RemoteClusters::new(None, 1), Call::get("/"));
+        let ask = |ms| remote.exchange(&url, &call, Instant::now() + Duration::from_millis(ms));
+        let second = tokio::select! {
+            biased;
+            first = ask(600_000) => panic!("{first:?}"),
+            second = ask(100) => second.unwrap_err(),
+        };
+        assert!(matches!(second, ExchangeError::NothingSent(why) if why.contains("too many")));
     }
 
     #[test]

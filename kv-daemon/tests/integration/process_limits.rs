@@ -1,6 +1,6 @@
 //! Open files and memory of a process, however many clients connect and however slowly they are.
 //!
-//! `IDLE_CLIENTS=9000 SLOW_CLIENTS=600 cargo test --release -p kv-daemon --test integration
+//! `IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 cargo test --release -p kv-daemon --test integration
 //! idle_and_slow -- --nocapture` prints the latency of writes without and with these clients.
 
 use std::io::{ErrorKind, Read, Write};
@@ -128,6 +128,11 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     let memory = cluster.call(leader, &Request::get("/metrics"));
     let memory = memory.metric("process_resident_memory_bytes");
     println!("memory of the leader: {} MiB", memory >> 20);
+    for mut client in idle {
+        client.set_nonblocking(true).expect("a socket");
+        let read = client.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::WouldBlock), "an idle client was not kept");
+    }
     assert!(memory < 512 << 20, "{memory} bytes");
 }
 

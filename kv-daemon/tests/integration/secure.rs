@@ -199,6 +199,8 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
         |name| format!("Authorization: Bearer {}", new_token(&file, name, &["--role", "write"]));
     let stays = bearer("stays");
     let one_token = fs::read(&file).unwrap();
+    // An editor has removed the end of the line.
+    fs::write(&file, one_token.trim_ascii_end()).unwrap();
     let leaves = bearer("leaves");
     // The node would not start with this line.
     assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
@@ -215,12 +217,17 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
         connection
     };
     let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=2"));
+    let mut upload = node.connect();
+    let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{leaves}\r\ncontent-length: 1\r\n\r\n");
+    upload.send(head.as_bytes()).unwrap();
     let watches = || node.ask("GET", "/metrics", &[&stays], b"").metric("kv_watchers");
     wait_until("both wait", || watches() == 2);
     fs::write(&file, one_token).unwrap();
     wait_until("the watch has ended", || watches() == 1);
     node.ask("PUT", "/kv/a", &[&stays], b"secret");
     assert_eq!(long_poll.receive("GET").unwrap().status, 401);
+    upload.send(b"1").unwrap();
+    assert_eq!(upload.receive("PUT").unwrap().status, 401);
 }
 
 /// The directory of a test, with authorities and certificates.
@@ -268,6 +275,18 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
     cluster.kill(leader);
     cluster.start_node(leader);
     cluster.wait_caught_up(leader);
+}
+
+#[test]
+fn clients_and_nodes_cannot_have_the_same_authority() {
+    let ((_dir, file), sandbox) = (certificates(), Sandbox::new());
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let nodes = ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
+    let clients =
+        ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "ca.pem"];
+    setup.flags = with_paths(&[nodes, clients].concat(), &file);
+    let (_, node) = setup.run();
+    assert!(node.stderr().contains("have the same authority"), "{}", node.stderr());
 }
 
 #[test]

@@ -6,6 +6,17 @@ use serde_json::{Map, Value};
 
 use super::{decode_bytes, insert_bytes};
 
+/// The body of `POST /leases`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GrantRequest {
+    /// The time to live, such as `30s`.
+    pub ttl: String,
+    /// 0: the store chooses the id.
+    #[serde(default)]
+    pub id: u64,
+}
+
 /// A lease as it is sent. Each key is `{"key":...}` or `{"key_b64":...}`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LeaseJson {

@@ -4,6 +4,7 @@
 //! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
 
 pub mod lease;
+pub mod members;
 pub mod transaction;
 pub mod transaction_result;
 

@@ -7,8 +7,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
@@ -18,7 +16,7 @@ use warp::http::{HeaderMap, StatusCode};
 use super::reply::Problem;
 use super::request::Refused;
 use kv_client::from_files::FromFiles;
-use kv_client::token::check_prefixes;
+use kv_client::token::{Credentials, check_prefixes};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{LeaseAction, Request};
 use kv_service::store::command::Command;
@@ -93,28 +91,19 @@ impl Tokens {
     /// Finds the client that sends a request: by `Authorization: Bearer TOKEN`, or by the name and
     /// the token as a browser sends them (`Basic`).
     pub fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<Access>, Refused> {
-        let refused = |detail: &str| {
-            let title = "a valid token is needed";
-            Problem::new(StatusCode::UNAUTHORIZED, "no-access", title, detail)
-        };
         let Some(authorization) = headers.get(AUTHORIZATION) else {
-            return Err(refused("Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN."));
+            return Err(unauthorized("Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN."));
         };
-        let text = authorization.to_str().unwrap_or_default();
-        let (scheme, value) = text.split_once(' ').unwrap_or((text, ""));
-        let decoded = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(value.trim()));
-        let (name, token) = match &decoded {
-            None => (None, value.trim().as_bytes()),
-            Some(Ok(decoded)) => match decoded.iter().position(|byte| *byte == b':') {
-                Some(at) => (Some(&decoded[..at]), &decoded[at + 1..]),
-                None => (None, &b""[..]),
-            },
-            Some(Err(_)) => (None, &b""[..]),
-        };
+        let credentials = authorization.to_str().ok().and_then(Credentials::parse);
+        credentials
+            .and_then(|it| self.find(&it))
+            .ok_or_else(|| unauthorized("The token is not known."))
+    }
+
+    pub fn find(&self, Credentials { name, token }: &Credentials) -> Option<Arc<Access>> {
         // Only digests are compared, so the time this takes reveals nothing about a token.
         let found = self.0.get(&Sha256::digest(token)[..]);
-        let found = found.filter(|found| name.is_none_or(|name| name == found.name.as_bytes()));
-        found.cloned().ok_or_else(|| refused("The token is not known."))
+        found.filter(|found| name.as_ref().is_none_or(|name| *name == found.name)).cloned()
     }
 }
 
@@ -186,6 +175,10 @@ impl Access {
     }
 }
 
+pub fn unauthorized(detail: &str) -> Refused {
+    Problem::new(StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed", detail)
+}
+
 fn from_hex(text: &str) -> Option<Vec<u8>> {
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     let digits = text.as_bytes();
@@ -194,6 +187,9 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     fn line(name: &str, role: &str, token: &str, prefixes: &str) -> String {
@@ -230,6 +226,7 @@ mod tests {
         for (text, why) in [
             (line("a", "root", "x", "[]"), "line 1: unknown variant `root`"),
             (line("a", "admin", "x", r#"["a/"]"#), "an admin cannot be limited"),
+            (line("a", "read", "x", r#"[""]"#), "an empty prefix"),
             (line("a", "read", "x", r#"["a"]"#), "also covers `ax`"),
             (r#"{"name":"a","role":"read","sha256":"12"}"#.to_owned(), "64 hex digits"),
         ] {

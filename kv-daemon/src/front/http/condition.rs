@@ -5,6 +5,7 @@
 use warp::http::header::{IF_MATCH, IF_NONE_MATCH};
 use warp::http::{HeaderMap, HeaderValue};
 
+use kv_client::headers::parse_etags;
 use kv_service::params::BadParam;
 use kv_service::request::{Condition, RevisionMatch};
 
@@ -83,25 +84,11 @@ fn parse_tags(
         || BadParam(format!("`{name}` must be * or a list of revisions in quotes, like \"7\""));
     let mut revisions = Vec::new();
     for value in headers.get_all(&name) {
-        let mut rest = value.to_str().map_err(|_| wrong())?.trim();
-        if rest == "*" && headers.get_all(&name).iter().count() == 1 {
+        let line = value.to_str().map_err(|_| wrong())?;
+        if line.trim() == "*" && headers.get_all(&name).iter().count() == 1 {
             return Ok(Some(RevisionMatch::Any));
         }
-        while !rest.is_empty() {
-            let weak = rest.starts_with("W/");
-            let open = rest.strip_prefix("W/").unwrap_or(rest).strip_prefix('"');
-            let (tag, after) = open.and_then(|tag| tag.split_once('"')).ok_or_else(wrong)?;
-            // Any other tag is valid too, but no key has it, so it matches nothing.
-            let ours = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
-            revisions.extend(ours.filter(|_| accepts_weak || !weak));
-            rest = after.trim_start();
-            if !rest.is_empty() {
-                rest = rest.strip_prefix(',').ok_or_else(wrong)?.trim_start();
-                if rest.is_empty() {
-                    return Err(wrong());
-                }
-            }
-        }
+        revisions.extend(parse_etags(line, accepts_weak).ok_or_else(wrong)?);
     }
     Ok(Some(RevisionMatch::Revisions(revisions)))
 }

@@ -89,7 +89,7 @@ async fn answer<'a>(
     if let (Some((route, _)), Some(caller)) = (found, caller)
         && is_audited(route, method)
     {
-        audit((method, path), caller, client.as_deref(), response.status());
+        audit((method, path, query), caller, client.as_deref(), response.status());
     }
     api.metrics.record(found.map(|(route, _)| route), method, response.status(), start.elapsed());
     add_headers(api, response.headers_mut());
@@ -182,14 +182,15 @@ fn is_audited(route: &Route, method: &Method) -> bool {
 
 /// Logs who has sent a request, and the answer.
 fn audit(
-    (method, path): (&Method, &str),
+    (method, path, query): (&Method, &str, &str),
     caller: Caller,
     client: Option<&Access>,
     status: StatusCode,
 ) {
     let unnamed = if caller.is_node { "a node" } else { "somebody" };
     let who = client.map_or(unnamed, |client| &client.name);
-    log::info!(target: "audit", "{who} at {}: {method} {path}: {status}", caller.address.ip());
+    let (address, mark) = (caller.address.ip(), if query.is_empty() { "" } else { "?" });
+    log::info!(target: "audit", "{who} at {address}: {method} {path}{mark}{query}: {status}");
 }
 
 /// Reserves memory for a large response, because the client may take long to read it. The answer to

@@ -2,7 +2,6 @@
 //! share, and that a client renews.
 
 use bytes::Bytes;
-use serde::Deserialize;
 use serde_json::json;
 use warp::http::{HeaderValue, StatusCode};
 
@@ -10,7 +9,7 @@ use super::keys::parse_ttl;
 use super::reply::{self, Problem, Response};
 use super::request::{Refused, RequestContext, bad_param, internal, parse_json};
 use kv_client::headers::REVISION;
-use kv_client::json::lease::LeaseJson;
+use kv_client::json::lease::{GrantRequest, LeaseJson};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 
@@ -19,15 +18,8 @@ const BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// `POST /leases`
 pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Body {
-        ttl: String,
-        #[serde(default)]
-        id: u64,
-    }
     let body = context.body(BODY_BYTES_MAX).await?;
-    let body: Body = parse_json(&body.bytes, r#"{"ttl":"30s"}"#)?;
+    let body: GrantRequest = parse_json(&body.bytes, r#"{"ttl":"30s"}"#)?;
     let action = LeaseAction::Grant { id: body.id, ttl_ms: parse_ttl(&body.ttl)? };
     let pretty = context.pretty;
     let Answer::LeaseGranted { id, ttl_ms } = ask(context, action).await? else {

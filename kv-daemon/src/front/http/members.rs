@@ -13,7 +13,6 @@ use raft_core::membership::{LearnerGoal, Member};
 use raft_core::node::NodeStatus;
 use raft_core::replica::MembershipFailure;
 use raft_core::types::NodeId;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use warp::http::{Method, StatusCode};
@@ -25,6 +24,7 @@ use crate::cluster::discovery;
 use crate::node::{KvNode, Serving, name_of};
 use crate::observe::log_lines::node_names;
 use crate::observe::{members, status};
+use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use kv_client::tls::ClientTls;
 use kv_service::request::{Failure, Outcome, Reason};
 
@@ -34,30 +34,6 @@ const VOTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const VOTERS_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a request with `?wait` checks whether the change is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-
-/// The body of `POST /cluster/nodes`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct AddRequest {
-    /// `host:port` at which the node runs.
-    address: String,
-    /// Its name or its node id. If given, the node at `address` must have it.
-    #[serde(alias = "node_id")]
-    id: Option<String>,
-    /// Whether it becomes a voter when it has caught up.
-    #[serde(default = "yes")]
-    voter: bool,
-}
-
-/// The body of `PATCH /cluster/nodes/{id}`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct UpdateRequest {
-    /// Its new address. The node must answer there.
-    address: Option<String>,
-    /// `true`: a read replica becomes a voter.
-    voter: Option<bool>,
-}
 
 /// `GET /cluster/nodes`: the members, as in `/cluster/status`.
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> {
@@ -196,11 +172,6 @@ pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused
 /// `POST /cluster/leader` with `{"id": "node2"}`, or without a body for the most up-to-date
 /// follower. Answers when that node leads, with its name and whether leadership has changed.
 pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    #[derive(Deserialize, Default)]
-    #[serde(deny_unknown_fields)]
-    struct TransferRequest {
-        id: Option<String>,
-    }
     context.refuse_more_params_or_conditions()?;
     let hops = context.origin()?.hops;
     let (request, body) = match context.body(CHANGE_BYTES_MAX).await?.bytes {
@@ -459,8 +430,4 @@ fn refused(kind: &'static str, detail: String) -> Refused {
 
 fn retry_soon(detail: String) -> Refused {
     refused("change-in-progress", detail).retry(Duration::from_secs(1))
-}
-
-fn yes() -> bool {
-    true
 }

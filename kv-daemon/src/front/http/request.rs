@@ -14,7 +14,7 @@ use warp::http::header::{
 };
 use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use super::access::{Access, Role, Tokens};
+use super::access::{Access, Role, Tokens, unauthorized};
 use super::condition;
 use super::metrics::HttpMetrics;
 use super::reply::Problem;
@@ -177,6 +177,10 @@ impl<'a> RequestContext<'a> {
             &self.api.body_budget,
         );
         let body = read.await?;
+        // A body can take hours to arrive.
+        if self.api.is_revoked(self.access.as_deref()) {
+            return Err(unauthorized("The token was removed or changed."));
+        }
         self.deadline += body.took;
         Ok(body)
     }

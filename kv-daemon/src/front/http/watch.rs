@@ -22,7 +22,7 @@ use super::request::{HttpApi, Refused, RequestContext, bad_param};
 use crate::connection::body::ReservedMemory;
 use crate::node::Serving;
 use crate::watches::OpenWatch;
-use kv_client::headers::REVISION;
+use kv_client::headers::{REVISION, position_after};
 use kv_client::json::EventJson;
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
@@ -67,7 +67,9 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     refuse_elsewhere(serving, &range)?;
     let last_seen = context.headers.get(&LAST_EVENT_ID).map(|id| id.to_str().unwrap_or_default());
     let next = match (last_seen, from) {
-        (Some(last_seen), _) => after(last_seen)?,
+        (Some(last_seen), _) => position_after(last_seen).ok_or_else(|| {
+            bad_param(format!("`Last-Event-ID` is not the id of an event: `{last_seen}`"))
+        })?,
         (None, Some(revision)) => EventId { revision, number: 0 },
         (None, None) => EventId { revision: serving.store.revision() + 1, number: 0 },
     };
@@ -148,19 +150,6 @@ fn refuse_elsewhere(serving: &Serving, range: &KeyRange) -> Result<(), Refused> 
 
 fn compacted(Compacted { oldest }: Compacted) -> Box<Problem> {
     Failure::without_outcome(Reason::Compacted { oldest }).into()
-}
-
-/// The position after the event with this id. An id without a number stands for a whole revision.
-fn after(last_seen: &str) -> Result<EventId, Refused> {
-    let wrong = || bad_param(format!("`Last-Event-ID` is not the id of an event: `{last_seen}`"));
-    if let Ok(revision) = last_seen.parse::<u64>() {
-        return Ok(EventId { revision: revision.checked_add(1).ok_or_else(wrong)?, number: 0 });
-    }
-    let EventId { revision, number } = last_seen.parse().map_err(|_| wrong())?;
-    Ok(match number.checked_add(1) {
-        Some(number) => EventId { revision, number },
-        None => EventId { revision: revision.checked_add(1).ok_or_else(wrong)?, number: 0 },
-    })
 }
 
 /// The events of one watch, while they are sent.

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use bytes::{Buf, Bytes, BytesMut};
 use kv_client::json::transaction_result::ResultJson;
 use kv_service::codec::{decode_request, decode_result, encode_request, encode_result};
+use kv_service::frame::{read_answer, read_request, take_frame};
 use kv_service::request::{Answer, Expiry};
 use kv_service::store::command::{Command, Operation};
 use kv_service::store::shared::SharedStore;
@@ -33,6 +34,21 @@ fn decode_frames(stream: &[u8]) -> bool {
         assert_eq!(decoder.decode(&mut frame), Ok(Some((cluster, message))));
         assert!(!frame.has_remaining(), "a frame has one message");
         is_valid = true;
+    }
+    is_valid
+}
+
+/// The frames around forwarded requests and their results. The input is a stream of frames, or the
+/// content of one.
+pub fn forwarding(input: &[u8]) -> bool {
+    let (length, crc) = (input.len() as u32, crc32fast::hash(input));
+    let stream = [&length.to_le_bytes(), &crc.to_le_bytes(), input, input].concat();
+    let mut stream = BytesMut::from(&stream[..]);
+    let mut is_valid = false;
+    while let Ok(Some(frame)) = take_frame(&mut stream) {
+        assert!(input.len() >= frame.len());
+        is_valid |= read_request(frame.clone()).is_ok_and(|it| frame.ends_with(&it.request));
+        is_valid |= read_answer(frame.clone()).is_ok_and(|(_, result)| frame.ends_with(&result));
     }
     is_valid
 }

@@ -17,8 +17,9 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// The name of each target is also that of its folder in `corpora`.
-pub const TARGETS: [(&str, Target); 15] = [
+pub const TARGETS: [(&str, Target); 18] = [
     ("frames", messages::frames),
+    ("forwarding", messages::forwarding),
     ("requests", messages::requests),
     ("results", messages::results),
     ("commands", messages::commands),
@@ -33,6 +34,8 @@ pub const TARGETS: [(&str, Target); 15] = [
     ("redirect", texts::redirect),
     ("carp-table", texts::carp_table),
     ("query", texts::query),
+    ("headers", texts::headers),
+    ("bodies", texts::bodies),
 ];
 
 /// What a target may allocate for an input, all allocations together.

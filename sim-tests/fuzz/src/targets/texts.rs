@@ -1,11 +1,24 @@
 //! Texts from clients, operators and other clusters.
 
+use std::fmt::Debug;
+use std::time::Duration;
+
 use carp::draft::MembershipTable;
 use carp::{Moved, Ownership, ShardMap};
+use kv_client::headers::{parse_etags, position_after};
+use kv_client::json::lease::GrantRequest;
+use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use kv_client::json::transaction::{parse, to_json};
+use kv_client::token::Credentials;
 use kv_client::url::key_path;
 use kv_service::params::{self, Params};
 use kv_service::store::LogCommand;
+use kv_service::units::parse_duration;
+use raft_core::bootstrap::{Hello, PeerSpec, admit, hex_id};
+use raft_core::membership::Membership;
+use raft_core::types::ClusterId;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// Transactions in JSON. What is read can be encoded for the log, and written as JSON again.
 pub fn transaction(input: &[u8]) -> bool {
@@ -63,4 +76,37 @@ pub fn query(input: &[u8]) -> bool {
     let Ok(mut params) = Params::parse(query) else { return false };
     let revision = params.take_number("rev");
     key.is_ok() && revision.is_ok() && params.finish().is_ok()
+}
+
+/// The value of a header: conditions, tokens, positions of watches, ids and addresses of nodes.
+pub fn headers(input: &[u8]) -> bool {
+    let Ok(text) = std::str::from_utf8(input) else { return false };
+    let revisions = parse_etags(text, true).inspect(|revisions| {
+        let tags: Vec<String> = revisions.iter().map(|it| format!("\"{it}\"")).collect();
+        assert_eq!(parse_etags(&tags.join(","), false).as_ref(), Some(revisions));
+    });
+    let credentials = Credentials::parse(text)
+        .inspect(|it| assert!(it.name.is_some() || text.contains(&it.token)));
+    let next = position_after(text).inspect(|next| assert!(text.parse().ok() < Some(*next)));
+    let is_node = hex_id::parse(text).is_some() | text.parse::<PeerSpec>().is_ok();
+    revisions.is_some() || credentials.is_some() || next.is_some() || is_node
+}
+
+/// The small bodies in JSON: about leases and members, and what a node says about itself.
+pub fn bodies(input: &[u8]) -> bool {
+    let is_admitted = |hello: Hello| {
+        admit(&hello, ClusterId(1), &Membership::default(), true, |_| Duration::ZERO).is_ok()
+    };
+    body(input).is_some_and(|it: GrantRequest| parse_duration(&it.ttl).is_ok())
+        | body(input).is_some_and(|it: AddRequest| it.address.parse::<PeerSpec>().is_ok())
+        | body::<UpdateRequest>(input).is_some()
+        | body::<TransferRequest>(input).is_some()
+        | body(input).is_some_and(is_admitted)
+}
+
+fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
+    let body: T = serde_json::from_slice(input).ok()?;
+    let again = serde_json::to_vec(&body).expect("it can be written");
+    assert_eq!(serde_json::from_slice(&again).ok().as_ref(), Some(&body));
+    Some(body)
 }

@@ -16,11 +16,11 @@ use tokio::time::sleep;
 use warp::reply::{Reply, Response};
 
 use crate::cluster::transport::endpoints::{BodyChunks, with_content_type};
-use crate::cluster::transport::forwarding::frame::{put_answer, read_request, take_frame};
 use crate::cluster::transport::headers::FRAMES;
 use crate::cluster::transport::queue::{QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use kv_service::codec::{Parts, decode_request, encode_result};
+use kv_service::frame::{put_answer, read_request, take_frame};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// Requests of one connection that may be in progress at a time. Further ones are answered with

@@ -4,9 +4,10 @@
 //! request that may have left this node is never sent again, because the leader could apply it
 //! twice. [`Forwarded::NothingSent`] means that no byte of the request has left this node.
 //!
+//! The format is in [`kv_service::frame`].
+//!
 //! [`Forwarded::NothingSent`]: kv_service::call::Forwarded::NothingSent
 
-mod frame;
 mod incoming;
 mod outgoing;
 

@@ -17,7 +17,6 @@ use raft_core::transport::stream::PeerLink;
 use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout};
 
-use crate::cluster::transport::forwarding::frame::{put_request, read_answer, take_frame};
 use crate::cluster::transport::headers::{FRAMES, insert_peer_headers};
 use crate::cluster::transport::http1::{
     OpenConnection, PeerError, drive, endless_body, open_to, read_refusal,
@@ -27,6 +26,7 @@ use crate::cluster::transport::queue::{Encode, QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use kv_service::call::Forwarded;
 use kv_service::codec::{Parts, decode_result, encode_request};
+use kv_service::frame::{put_request, read_answer, take_frame};
 use kv_service::request::Request;
 
 /// How long the peer may take to accept the connection.

@@ -12,7 +12,7 @@
 //!          45  request
 //! ```
 //!
-//! Integers are little-endian. `kv_service::codec` encodes the request and the result.
+//! Integers are little-endian. [`crate::codec`] encodes the request and the result.
 
 use std::time::Duration;
 
@@ -21,13 +21,14 @@ use raft_core::codec::FRAME_BYTES_MAX;
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 
-use kv_service::codec::Parts;
+use crate::codec::Parts;
 
 const PREFIX_BYTES: usize = 8;
 /// The fields from `cluster` to `hops`.
 const REQUEST_HEAD_BYTES: usize = 37;
 
-pub(super) fn put_request(
+/// Appends the frame of a request.
+pub fn put_request(
     chunk: &mut BytesMut,
     link: PeerLink,
     id: u64,
@@ -48,16 +49,21 @@ pub(super) fn put_request(
 
 /// A request that a peer has forwarded to this node.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct ForwardedRequest {
-    pub(super) link: PeerLink,
-    pub(super) id: u64,
-    pub(super) time_left: Duration,
-    pub(super) hops: u8,
-    /// Encoded by `kv_service::codec`.
-    pub(super) request: Bytes,
+pub struct ForwardedRequest {
+    /// Its cluster, sender and receiver.
+    pub link: PeerLink,
+    /// The answer has the same id.
+    pub id: u64,
+    /// The time until its deadline.
+    pub time_left: Duration,
+    /// How often it was forwarded, this time included.
+    pub hops: u8,
+    /// Encoded by [`crate::codec`].
+    pub request: Bytes,
 }
 
-pub(super) fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
+/// Decodes the frame of a request.
+pub fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
     if frame.len() < REQUEST_HEAD_BYTES {
         return Err(format!("a forwarded request of only {} bytes", frame.len()));
     }
@@ -72,12 +78,13 @@ pub(super) fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String>
     Ok(ForwardedRequest { link, id, time_left, hops, request: frame })
 }
 
-pub(super) fn put_answer(chunk: &mut BytesMut, id: u64, result: &Parts) {
+/// Appends the frame of the answer to the request with this id.
+pub fn put_answer(chunk: &mut BytesMut, id: u64, result: &Parts) {
     put_frame(chunk, &id.to_le_bytes(), result);
 }
 
 /// Decodes the frame of an answer into the id of its request and the encoded result.
-pub(super) fn read_answer(mut frame: Bytes) -> Result<(u64, Bytes), String> {
+pub fn read_answer(mut frame: Bytes) -> Result<(u64, Bytes), String> {
     if frame.len() < 8 {
         return Err(format!("an answer of only {} bytes", frame.len()));
     }
@@ -101,7 +108,7 @@ fn put_frame(chunk: &mut BytesMut, head: &[u8], encoded: &Parts) {
 
 /// Takes one frame from the front of the buffer and returns it without `len` and `crc`. `None`: it
 /// has not arrived completely.
-pub(super) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
+pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     if buffer.len() < PREFIX_BYTES {
         return Ok(None);
     }
@@ -125,8 +132,8 @@ pub(super) fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kv_service::codec::{decode_result, encode_request, encode_result};
-    use kv_service::request::{Answer, Condition, Request};
+    use crate::codec::{decode_result, encode_request, encode_result};
+    use crate::request::{Answer, Condition, Request};
 
     fn link() -> PeerLink {
         PeerLink { cluster: ClusterId(0xc1), from: NodeId(1), to: NodeId(2) }
@@ -151,7 +158,7 @@ mod tests {
         let request = read_request(frame).expect("well formed");
         assert_eq!((request.link, request.id, request.hops), (link(), 7, 2));
         assert_eq!(request.time_left, Duration::from_secs(3600));
-        let request = kv_service::codec::decode_request(&request.request);
+        let request = crate::codec::decode_request(&request.request);
         assert_eq!(request, Ok(put(b"value")));
 
         let result = Ok(Answer::Put { revision: 9, created: true, version: 1 });
