@@ -330,21 +330,20 @@ impl KvNode {
         let Some(serving) = self.serving() else {
             return self.ask_when_started(request, deadline, origin).await;
         };
-        let handle = &serving.handle;
-        if let Some(reason) = self.refusal(serving, &handle.status()) {
+        if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
             return Err(not_applied(&request, reason));
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let mut call = Call::new(request, handle.time_of(deadline), origin.hops, limits)
+        let mut call = Call::new(request, serving.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.epoch);
         let mut input = Input::Begin;
         // The clock is read once per step, because reading it more often would cost more than the
         // steps themselves.
-        let mut now = handle.now();
+        let mut now = serving.handle.now();
         loop {
             let (step, leader) = {
                 let ownership = serving.store.ownership();
-                let view = self.view(serving, &handle.status(), ownership.as_deref());
+                let view = self.view(serving, &serving.handle.status(), ownership.as_deref());
                 (call.step(now, &view, input), view.leader)
             };
             input = match step {
@@ -360,9 +359,11 @@ impl KvNode {
                 },
                 Step::Propose(_) if self.has_no_room(serving, call.request()) => Input::NoRoom,
                 Step::Propose(command) => {
-                    Input::Proposed(batched(handle.propose(command, Some(deadline))).await)
+                    Input::Proposed(batched(serving.handle.propose(command, Some(deadline))).await)
                 }
-                Step::Barrier => Input::Barrier(batched(handle.read_barrier(Some(deadline))).await),
+                Step::Barrier => {
+                    Input::Barrier(batched(serving.handle.read_barrier(Some(deadline))).await)
+                }
                 Step::Forward { to, hops } => {
                     let answer = self.forward(serving, to, call.request(), deadline, hops);
                     // The futures of rare steps are boxed, here and below, to keep the future of
@@ -379,15 +380,15 @@ impl KvNode {
                 }
                 Step::WaitForLeader { until } => {
                     // A removed node will never know a leader. Nothing of the call is in progress.
-                    if let Some(reason) = self.refusal(serving, &handle.status()) {
+                    if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
                         return Err(not_applied(call.request(), reason));
                     }
-                    let left = until.since(handle.now());
+                    let left = until.since(serving.handle.now());
                     Box::pin(self.wait_for_leader(serving, leader, left)).await;
                     Input::Waited
                 }
             };
-            let started = std::mem::replace(&mut now, handle.now());
+            let started = std::mem::replace(&mut now, serving.handle.now());
             if matches!(input, Input::Proposed(_)) {
                 self.commit_durations.observe(now.since(started));
             }

@@ -191,7 +191,7 @@ fn commands() -> Vec<Seed> {
         ("commands", "end-leases", end.encode().to_vec()),
         ("commands", "set-map", set_map.encode().to_vec()),
         ("commands", "handoffs", handoffs.encode().to_vec()),
-        ("commands", "compact", vec![4, 2]),
+        ("commands", "compact", vec![4, 3]),
         ("commands", "checkpoint", LogCommand::encode_checkpoint().to_vec()),
     ]
 }

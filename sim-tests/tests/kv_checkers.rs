@@ -431,18 +431,18 @@ impl HistoryWriter {
         self.history.applied(Time(1), Index(at).into(), Term(1), &command);
     }
 
-    /// A put that takes effect at index `at` and is answered. Its revision is the index.
+    /// A put that takes effect at index `at` and is answered. Its revision is one more.
     fn put(&mut self, value: &'static str, at: u64, version: u64) -> OpId {
         let id = self.begin(put(value));
         self.log(at, &put(value));
-        self.answer(id, Answer::Put { revision: at, created: version == 1, version }, at);
+        self.answer(id, Answer::Put { revision: at + 1, created: version == 1, version }, at);
         id
     }
 
     /// A read that is answered immediately.
     fn read(&mut self, saw: Option<Record>, at: u64) -> OpId {
         let id = self.begin(get());
-        self.answer(id, Answer::Got { record: saw, revision: at }, at);
+        self.answer(id, Answer::Got { record: saw, revision: at + 1 }, at);
         id
     }
 
@@ -496,7 +496,7 @@ fn put_if(value: &'static str, revision: u64) -> Request {
 
 fn record(value: &'static str, modified: u64, version: u64) -> Option<Record> {
     let value = Bytes::from(value);
-    Some(Record { value, create_revision: 1, mod_revision: modified, version })
+    Some(Record { value, create_revision: 2, mod_revision: modified, version, lease: 0 })
 }
 
 #[test]
@@ -504,9 +504,9 @@ fn reads_that_follow_the_writes_pass() {
     let mut writer = HistoryWriter::default();
     writer.read(None, 0);
     writer.put("a", 1, 1);
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.put("b", 2, 2);
-    writer.read(record("b", 2, 2), 2);
+    writer.read(record("b", 3, 2), 2);
     writer.assert_passes();
 }
 
@@ -515,7 +515,7 @@ fn a_stale_read_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
     writer.put("b", 2, 2);
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.assert_both_fail(
         "took effect at entry 1, but entry 2 was already answered before it began",
     );
@@ -529,8 +529,8 @@ fn a_read_older_than_another_read_is_caught() {
     writer.put("a", 1, 1);
     let open = writer.begin(put("b"));
     writer.log(2, &put("b"));
-    writer.read(record("b", 2, 2), 2);
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("b", 3, 2), 2);
+    writer.read(record("a", 2, 1), 1);
     writer.fail(open, Outcome::Unknown);
     writer.assert_both_fail(
         "took effect at entry 1, but entry 2 was already answered before it began",
@@ -545,11 +545,11 @@ fn a_read_that_may_be_stale_may_return_any_older_state() {
     writer.put("a", 1, 1);
     writer.put("b", 2, 2);
     let id = writer.begin(stale());
-    writer.answer(id, Answer::Got { record: record("a", 1, 1), revision: 1 }, 1);
-    writer.read(record("b", 2, 2), 2);
+    writer.answer(id, Answer::Got { record: record("a", 2, 1), revision: 2 }, 1);
+    writer.read(record("b", 3, 2), 2);
     writer.assert_passes();
     let id = writer.begin(stale());
-    writer.answer(id, Answer::Got { record: record("b", 2, 2), revision: 1 }, 1);
+    writer.answer(id, Answer::Got { record: record("b", 3, 2), revision: 2 }, 1);
     writer.assert_only_a_fails("the state after 1 gives");
 }
 
@@ -559,9 +559,9 @@ fn a_lost_update_is_caught() {
     writer.put("a", 1, 1);
     // Two compare-and-swaps from the same revision, both answered as successful.
     for (value, at) in [("b", 2), ("c", 3)] {
-        let id = writer.begin(put_if(value, 1));
-        writer.log(at, &put_if(value, 1));
-        writer.answer(id, Answer::Put { revision: at, created: false, version: at }, at);
+        let id = writer.begin(put_if(value, 2));
+        writer.log(at, &put_if(value, 2));
+        writer.answer(id, Answer::Put { revision: at + 1, created: false, version: at }, at);
     }
     writer.assert_both_fail("entry 3 gives ConditionFailed");
 }
@@ -570,9 +570,9 @@ fn a_lost_update_is_caught() {
 fn a_condition_that_failed_although_it_held_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
-    let id = writer.begin(put_if("b", 1));
-    writer.log(2, &put_if("b", 1));
-    writer.answer(id, Answer::ConditionFailed { current: Some(1), revision: 1 }, 2);
+    let id = writer.begin(put_if("b", 2));
+    writer.log(2, &put_if("b", 2));
+    writer.answer(id, Answer::ConditionFailed { current: Some(2), revision: 2 }, 2);
     writer.assert_both_fail("entry 2 gives Put");
 }
 
@@ -580,7 +580,7 @@ fn a_condition_that_failed_although_it_held_is_caught() {
 fn a_lost_write_is_caught() {
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
-    writer.answer(id, Answer::Put { revision: 1, created: true, version: 1 }, 1);
+    writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
     writer.assert_only_a_fails("entry 1, which was never applied");
     writer.read(None, 1);
     writer.assert_both_fail("the state after 1 gives");
@@ -591,17 +591,17 @@ fn a_write_carried_out_twice_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.put("a", 1, 1);
     writer.log(2, &put("a"));
-    writer.read(record("a", 2, 2), 2);
+    writer.read(record("a", 3, 2), 2);
     writer.assert_both_fail("entry 2 belongs to no operation that may take effect");
     // The same for a write of unknown outcome.
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.fail(id, Outcome::Unknown);
     writer.log(1, &put("a"));
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.assert_passes();
     writer.log(2, &put("a"));
-    writer.read(record("a", 2, 2), 2);
+    writer.read(record("a", 3, 2), 2);
     writer.assert_both_fail("entry 2 belongs to no operation that may take effect");
 }
 
@@ -613,7 +613,7 @@ fn a_refused_write_that_was_carried_out_is_caught() {
     writer.log(1, &put("a"));
     writer.assert_only_a_fails("entry 1 belongs to no operation that may take effect");
     assert_eq!(values::check(&writer.history), Ok(()));
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.assert_both_fail("entry 1 belongs to no operation that may take effect");
     assert!(values::check(&writer.history).is_err(), "no put can have written it");
 }
@@ -625,19 +625,19 @@ fn a_write_of_unknown_outcome_may_come_late_or_never() {
     writer.fail(never, Outcome::Unknown);
     writer.fail(late, Outcome::Unknown);
     writer.put("a", 1, 1);
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.log(2, &put("late"));
-    writer.read(record("late", 2, 2), 2);
+    writer.read(record("late", 3, 2), 2);
     writer.assert_passes();
     // After it has taken effect, it stays.
-    writer.read(record("a", 1, 1), 2);
+    writer.read(record("a", 2, 1), 2);
     writer.assert_both_fail("the state after 2 gives");
 }
 
 #[test]
 fn a_read_of_a_value_not_yet_written_is_caught() {
     let mut writer = HistoryWriter::default();
-    writer.read(record("a", 1, 1), 1);
+    writer.read(record("a", 2, 1), 1);
     writer.put("a", 1, 1);
     writer.assert_both_fail(
         "took effect at entry 1, but entry 1 was already answered before it began",
@@ -647,7 +647,7 @@ fn a_read_of_a_value_not_yet_written_is_caught() {
     let mut writer = HistoryWriter::default();
     writer.log(1, &put("a"));
     let id = writer.begin(put("a"));
-    writer.answer(id, Answer::Put { revision: 1, created: true, version: 1 }, 1);
+    writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
     writer.assert_only_a_fails("entry 1 was applied before it was requested");
 }
 
@@ -656,13 +656,13 @@ fn an_entry_belongs_to_one_operation_with_the_same_command() {
     let mut writer = HistoryWriter::default();
     let other = writer.begin(put("a"));
     writer.put("a", 1, 1);
-    writer.answer(other, Answer::Put { revision: 1, created: true, version: 1 }, 1);
+    writer.answer(other, Answer::Put { revision: 2, created: true, version: 1 }, 1);
     writer.assert_both_fail("two operations were answered with entry 1");
 
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.log(1, &put("b"));
-    writer.answer(id, Answer::Put { revision: 1, created: true, version: 1 }, 1);
+    writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
     writer.assert_only_a_fails("entry 1 was answered to this operation, but holds");
 
     let mut writer = HistoryWriter::default();
@@ -680,14 +680,14 @@ fn a_revision_that_goes_back_is_caught() {
     writer.put("a", 1, 1);
     let id = writer.begin(put("b"));
     writer.log(2, &put("b"));
-    writer.answer(id, Answer::Put { revision: 1, created: false, version: 2 }, 2);
-    writer.assert_both_fail("revision 1, but revision 1 was already answered before it began");
+    writer.answer(id, Answer::Put { revision: 2, created: false, version: 2 }, 2);
+    writer.assert_both_fail("revision 2, but revision 2 was already answered before it began");
 }
 
 #[test]
 fn a_delete_that_found_nothing_is_caught() {
     let delete = || Request::Delete { key: key(), condition: Condition::default() };
-    for (deleted, revision, is_correct) in [(1, 2, true), (0, 1, false), (2, 2, false)] {
+    for (deleted, revision, is_correct) in [(1, 3, true), (0, 2, false), (2, 3, false)] {
         let mut writer = HistoryWriter::default();
         writer.put("a", 1, 1);
         let id = writer.begin(delete());
@@ -707,12 +707,12 @@ fn a_wrong_list_is_caught() {
     let list = || Request::List { query: query(), revision: None, level: ReadLevel::Linearizable };
     let page = |items: Vec<(Bytes, Record)>| {
         let count = items.len() as u64;
-        Answer::Listed(Listed { items, count, revision: 1, ..Listed::default() })
+        Answer::Listed(Listed { items, count, revision: 2, ..Listed::default() })
     };
     for (items, words) in [
-        (vec![(key(), record("a", 1, 1).unwrap())], None),
+        (vec![(key(), record("a", 2, 1).unwrap())], None),
         (vec![], Some("the state after 1 gives")),
-        (vec![(key(), record("b", 1, 1).unwrap())], Some("the state after 1 gives")),
+        (vec![(key(), record("b", 2, 1).unwrap())], Some("the state after 1 gives")),
     ] {
         let mut writer = HistoryWriter::default();
         writer.put("a", 1, 1);
@@ -726,16 +726,16 @@ fn a_wrong_list_is_caught() {
     // `values` also checks lists.
     let mut writer = HistoryWriter::default();
     let id = writer.begin(list());
-    writer.answer(id, page(vec![(key(), record("b", 1, 1).unwrap())]), 1);
+    writer.answer(id, page(vec![(key(), record("b", 2, 1).unwrap())]), 1);
     assert!(values::check(&writer.history).is_err(), "nobody wrote it");
 }
 
 #[test]
 fn an_answer_to_another_kind_of_request_is_caught() {
     for (request, answer) in [
-        (get(), Answer::Deleted { deleted: 0, revision: 0 }),
-        (put("a"), Answer::Got { record: None, revision: 0 }),
-        (put("a"), Answer::Deleted { deleted: 0, revision: 0 }),
+        (get(), Answer::Deleted { deleted: 0, revision: 1 }),
+        (put("a"), Answer::Got { record: None, revision: 1 }),
+        (put("a"), Answer::Deleted { deleted: 0, revision: 1 }),
     ] {
         let mut writer = HistoryWriter::default();
         let id = writer.begin(request.clone());
@@ -761,7 +761,7 @@ fn an_inconsistency_lists_the_operations_involved() {
         inconsistencies[1].explain(&writer.history),
         "B (black box): key b\"k\": no order explains the answers; the longest partial order has \
          1 of 2 operations, and none of these can come next\n  \
-         op1 client 0 [1..1] get b\"k\" -> Got { record: None, revision: 1 } at 1"
+         op1 client 0 [1..1] get b\"k\" -> Got { record: None, revision: 2 } at 1"
     );
 }
 
@@ -773,11 +773,15 @@ fn a_retried_write_that_takes_effect_twice_is_caught() {
         let id = writer.begin(request.clone());
         writer.log(1, &request);
         writer.log(2, &request);
-        writer.answer(id, Answer::Put { revision, created: revision == 1, version: revision }, 2);
+        writer.answer(
+            id,
+            Answer::Put { revision, created: revision == 2, version: revision - 1 },
+            2,
+        );
         writer
     };
-    history_with(1).assert_passes();
-    history_with(2).assert_a_fails("entry 2 gives Put { revision: 1,");
+    history_with(2).assert_passes();
+    history_with(3).assert_a_fails("entry 2 gives Put { revision: 2,");
 }
 
 #[test]

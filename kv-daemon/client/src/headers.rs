@@ -9,6 +9,8 @@ pub static REVISION: HeaderName = HeaderName::from_static("kv-revision");
 pub static CREATE_REVISION: HeaderName = HeaderName::from_static("kv-create-revision");
 /// The number of writes to the key since it was created.
 pub static VERSION: HeaderName = HeaderName::from_static("kv-version");
+/// The id of the lease of the key, if it has one.
+pub static LEASE: HeaderName = HeaderName::from_static("kv-lease");
 /// The name of the node that answers. A response without it is not from a node.
 pub static SERVED_BY: HeaderName = HeaderName::from_static("kv-served-by");
 /// Chosen by the client. A write that comes again with the same one is carried out only once.

@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 
 use crate::Client;
 use crate::classify::Access;
-use crate::error::Error;
-use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, VERSION};
+use crate::error::{Error, Problem};
+use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
 use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{Call, Reply};
@@ -118,6 +118,7 @@ impl Client {
             mod_revision: tag.and_then(Result::ok).ok_or_else(invalid)?,
             create_revision: reply.number(&CREATE_REVISION).ok_or_else(invalid)?,
             version: reply.number(&VERSION).ok_or_else(invalid)?,
+            lease: reply.number(&LEASE).unwrap_or(0),
             value: reply.body,
         }))
     }
@@ -207,7 +208,11 @@ impl Client {
     /// As [`Client::put`]. It is not an error if a compare does not hold.
     pub async fn transaction(&self, command: &Command) -> Result<TransactionResult, Error> {
         let mut call = Call::new(Method::POST, "/txn");
-        call.body = transaction::to_json(command).to_string().into();
+        let json = transaction::to_json(command).ok_or_else(|| {
+            let title = "`POST /txn` has no queries, rewrites or lists of revisions".to_owned();
+            Error::InvalidRequest(Problem { title, ..Problem::default() })
+        })?;
+        call.body = json.to_string().into();
         let access = if command.only_reads() { Access::Read } else { Access::Write };
         if access == Access::Write {
             self.add_retry_key(&mut call);

@@ -6,7 +6,7 @@
 //! | | a block with the [`BackupInfo`] as JSON |
 //! | | the snapshot of the store, in blocks |
 //! | | an empty block |
-//! | | a block with the XXH64 of the snapshot (8 bytes) |
+//! | | a block with the XXH64 of the snapshot (8 bytes), and zeros that make the length of the file 32 modulo 512 |
 //!
 //! | block | field |
 //! |---|---|
@@ -35,7 +35,7 @@ const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
 /// The format of a backup.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 /// What a backup contains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,8 +131,11 @@ impl BackupEncoder {
                 self.put_block(&mut out, &piece);
             }
             Next::End => {
-                let digest = self.digest.finish().to_le_bytes();
-                self.put_block(&mut out, &digest);
+                let mut content = self.digest.finish().to_le_bytes().to_vec();
+                // `etcdctl snapshot save` only keeps a file whose length is 32 modulo 512.
+                let length = self.position + 8 + content.len() as u64;
+                content.resize(content.len() + (32u64.wrapping_sub(length) % 512) as usize, 0);
+                self.put_block(&mut out, &content);
                 self.next = Next::Nothing;
             }
             Next::Nothing => return None,
@@ -205,7 +208,7 @@ fn read(
         take(piece).map_err(|what| BackupError { position, what })?;
     }
     let (position, expected) = reader.block()?;
-    if expected[..] != digest.finish().to_le_bytes() {
+    if !expected.starts_with(&digest.finish().to_le_bytes()) {
         return Err(BackupError {
             position,
             what: "the digest of the snapshot is wrong".to_owned(),

@@ -26,7 +26,7 @@ use serde::de::DeserializeOwned;
 use crate::request::{Answer, Failure, LIST_ITEMS_MAX, Listed, OperationResult, Request};
 
 /// The only version of the format that this program reads and writes.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// The longest head, in bytes: 64 MiB. The largest is that of a list of 10,000 keys of 4096 bytes.
 const HEAD_BYTES_MAX: usize = 64 << 20;
@@ -98,7 +98,8 @@ fn request_values(request: &mut Request) -> Vec<&mut Bytes> {
         Request::Get { .. }
         | Request::Delete { .. }
         | Request::Lease { .. }
-        | Request::List { .. } => Vec::new(),
+        | Request::List { .. }
+        | Request::Compact { .. } => Vec::new(),
     }
 }
 

@@ -38,7 +38,7 @@ impl Store {
         let mut free = |key: &Bytes| if seen.insert(key.clone()) { self.bytes_of(key) } else { 0 };
         for operation in operations {
             match operation {
-                Operation::Put { key, value } => {
+                Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
                     added += KEY_OVERHEAD + (key.len() + value.len()) as u64;
                     freed += free(key);
                 }
@@ -83,6 +83,7 @@ pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
         | Request::Delete { .. }
         | Request::Transaction { .. }
         | Request::Lease { .. }
-        | Request::SetMap { .. } => false,
+        | Request::SetMap { .. }
+        | Request::Compact { .. } => false,
     }
 }

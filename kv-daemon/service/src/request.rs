@@ -94,6 +94,12 @@ pub enum Request {
         /// The `carp::ShardMap` as JSON, at most [`JSON_BYTES_MAX`] bytes.
         text: Bytes,
     },
+    /// Forgets older changes. If there are very many, only the oldest of them are forgotten, and
+    /// the request has to be repeated.
+    Compact {
+        /// The oldest revision to keep.
+        revision: u64,
+    },
 }
 
 /// A request about leases. The ids are chosen by clients or by the store, and never 0.
@@ -234,6 +240,8 @@ pub struct Record {
     pub mod_revision: u64,
     /// The number of writes since the key was created; 1 after the first.
     pub version: u64,
+    /// The id of its lease; 0 if it has none, or only a time to live of its own.
+    pub lease: u64,
 }
 
 /// The position of a change in the history of the store. It is the same on every node.
@@ -339,6 +347,11 @@ pub enum Answer {
         epoch: u64,
         /// Whether this request replaced the map; `false` if the cluster already had it.
         changed: bool,
+    },
+    /// To [`Request::Compact`].
+    Compacted {
+        /// The oldest revision that can be read now.
+        oldest: u64,
     },
 }
 
@@ -538,6 +551,20 @@ pub enum Reason {
         /// The URLs of the nodes that were members then.
         others: Vec<String>,
     },
+    /// A transaction rewrites a key that does not exist.
+    NoKey,
+    /// A transaction puts a key more than once.
+    DuplicateKey {
+        /// The key.
+        key: Bytes,
+    },
+}
+
+impl Reason {
+    /// The request breaks a rule, which `why` states.
+    pub fn invalid(why: impl Into<String>) -> Reason {
+        Reason::Invalid { why: why.into() }
+    }
 }
 
 impl Request {
@@ -575,7 +602,10 @@ impl Request {
             Request::Transaction { retry_key, .. } | Request::Lease { retry_key, .. } => {
                 *retry_key = key;
             }
-            Request::Get { .. } | Request::List { .. } | Request::SetMap { .. } => {}
+            Request::Get { .. }
+            | Request::List { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => {}
         }
         self
     }
@@ -589,7 +619,10 @@ impl Request {
             Request::Transaction { retry_key, .. } | Request::Lease { retry_key, .. } => {
                 retry_key.as_ref()
             }
-            Request::Get { .. } | Request::List { .. } | Request::SetMap { .. } => None,
+            Request::Get { .. }
+            | Request::List { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => None,
         }
     }
 
@@ -600,7 +633,10 @@ impl Request {
                 Some(key)
             }
             Request::Lease { key, .. } => key.as_ref(),
-            Request::Transaction { .. } | Request::List { .. } | Request::SetMap { .. } => None,
+            Request::Transaction { .. }
+            | Request::List { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => None,
         }
     }
 
@@ -628,7 +664,7 @@ impl Request {
                 | LeaseAction::Show { id } => valid(*id != 0, "the id of a lease is not 0"),
                 LeaseAction::List { .. } => Ok(()),
             },
-            Request::Transaction { .. } => Ok(()),
+            Request::Transaction { .. } | Request::Compact { .. } => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { text, .. } => {
                 valid(text.len() <= JSON_BYTES_MAX, "a shard map is at most 4 MiB long")

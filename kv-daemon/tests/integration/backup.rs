@@ -72,7 +72,7 @@ fn backups_are_written_in_an_interval_and_old_ones_removed() {
     let (port, path) = (node.port().to_string(), dir.path().display().to_string());
     let args = ["-p", &port, "backup", &path, "--every", "1s", "--keep", "2"];
     let mut running = command(&args).stderr(Stdio::null()).spawn().unwrap();
-    let mut revision = 0;
+    let mut revision = 1;
     let names = || {
         let files = fs::read_dir(&path).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -82,7 +82,7 @@ fn backups_are_written_in_an_interval_and_old_ones_removed() {
         node.put("/kv/a", b"1");
         revision += 1;
         let names = names();
-        names.len() == 2 && names.iter().all(|name| !name.ends_with("-0.backup")) && 4 < revision
+        names.len() == 2 && names.iter().all(|name| !name.ends_with("-1.backup")) && 5 < revision
     });
     running.kill().unwrap();
     running.wait().unwrap();

@@ -30,7 +30,7 @@ fn a_value_is_returned_unchanged() {
     let value: Vec<u8> = (0..=255).chain(*b"\n").collect();
     let put = kv_with_stdin(&["-p", &node.port, "put", "bytes", "-"], &value);
     assert_eq!((put.code, put.text()), (Some(0), ""), "{put:?}");
-    assert_eq!(put.err, "created, revision 1\n");
+    assert_eq!(put.err, "created, revision 2\n");
     assert_eq!(node.kv(&["get", "bytes"]).out, value);
     assert_eq!(node.kv(&["get", "bytes", "--raw", "--format", "json"]).out, value);
 
@@ -55,22 +55,22 @@ fn a_value_is_returned_unchanged() {
 fn json_has_stable_fields() {
     let node = Node::start();
     let put = node.kv(&["--format", "json", "put", "k", "v"]).json();
-    assert_eq!(put, json!({"key": "k", "revision": 1, "version": 1, "created": true}));
+    assert_eq!(put, json!({"key": "k", "revision": 2, "version": 1, "created": true}));
     let got = node.kv(&["get", "k", "--format", "json"]).json();
     let wanted =
-        json!({"key": "k", "value": "v", "revision": 1, "create_revision": 1, "version": 1});
+        json!({"key": "k", "value": "v", "revision": 2, "create_revision": 2, "version": 1});
     assert_eq!(got, wanted);
     let meta = node.kv(&["get", "k", "--meta", "--format", "json"]).json();
-    let wanted = json!({"key": "k", "revision": 1, "create_revision": 1, "version": 1, "bytes": 1});
+    let wanted = json!({"key": "k", "revision": 2, "create_revision": 2, "version": 1, "bytes": 1});
     assert_eq!(meta, wanted);
-    assert_eq!(node.kv(&["get", "k", "--rev"]).text(), "1\n");
+    assert_eq!(node.kv(&["get", "k", "--rev"]).text(), "2\n");
     kv_with_stdin(&["-p", &node.port, "put", "raw", "-"], b"\xff");
     assert_eq!(node.kv(&["get", "raw", "--format", "json"]).json()["value_b64"], "/w==");
     let list = node.kv(&["list", "--format", "json"]).json();
     assert_eq!((&list["count"], &list["more"]), (&json!(2), &json!(false)));
     assert_eq!(list["items"][0], got);
     let deleted = node.kv(&["delete", "k", "--format", "json"]).json();
-    assert_eq!(deleted, json!({"deleted": 1, "revision": 3}));
+    assert_eq!(deleted, json!({"deleted": 1, "revision": 4}));
     let empty = node.kv(&["list", "none/", "--format", "json"]).json();
     assert_eq!(empty, json!({"items": [], "count": 0, "more": false}));
 }
@@ -88,7 +88,7 @@ fn any_number_of_keys_with_a_prefix_is_deleted() {
     let refused = node.node.ask("DELETE", "/kv?prefix=old/", &[], b"").json();
     assert_eq!(refused["type"], "urn:kv:too-many-keys");
     let deleted = node.kv(&["delete", "old/", "--prefix", "--format", "json"]).json();
-    assert_eq!(deleted, json!({"deleted": 110_000, "revision": 14}));
+    assert_eq!(deleted, json!({"deleted": 110_000, "revision": 15}));
     assert_eq!(node.kv(&["list", "--keys"]).text(), "kept\n");
 }
 
@@ -116,9 +116,9 @@ fn each_outcome_has_its_exit_code() {
     assert_eq!(code(&["put", "k", "1", "--create"]), 0);
     assert_eq!(code(&["put", "k", "2", "--create"]), 5);
     assert_eq!(code(&["put", "k", "2", "--if-rev", "9"]), 5);
-    assert_eq!(code(&["put", "k", "2", "--if-rev", "1"]), 0);
-    assert_eq!(code(&["delete", "k", "--if-rev", "1"]), 5);
-    assert_eq!(code(&["delete", "k", "--if-rev", "2"]), 0);
+    assert_eq!(code(&["put", "k", "2", "--if-rev", "2"]), 0);
+    assert_eq!(code(&["delete", "k", "--if-rev", "2"]), 5);
+    assert_eq!(code(&["delete", "k", "--if-rev", "3"]), 0);
     assert_eq!(code(&["delete", "k"]), 0, "a missing key is not an error");
     assert_eq!(code(&["get", "k"]), 4);
     assert_eq!(code(&["get", "k", "--rev"]), 4);

@@ -18,7 +18,7 @@ fn replicas_are_compared_and_troubles_found() {
     let found = checked.json();
     let members = found["members"].as_array().unwrap();
     assert_eq!(members.len(), 3);
-    assert!(members.iter().all(|it| it["result"]["revision"] == 1), "{found}");
+    assert!(members.iter().all(|it| it["result"]["revision"] == 2), "{found}");
 
     let healthy = kv(&["-p", &port, "doctor"]);
     assert_eq!((healthy.code, healthy.text()), (Some(0), ""), "{healthy:?}");
@@ -71,7 +71,7 @@ fn the_shell_runs_lines() {
     // An empty variable counts as unset, also for the lines of the shell.
     let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
     let ran = kv_output(shell.output().unwrap());
-    assert_eq!(ran.text(), "11\n", "{ran:?}");
+    assert_eq!(ran.text(), "12\n", "{ran:?}");
     for error in ["does not exist", "a quote is not closed", "no-such-command"] {
         assert!(ran.err.contains(error), "{ran:?}");
     }

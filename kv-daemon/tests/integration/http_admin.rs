@@ -36,7 +36,7 @@ fn health_has_the_fields_that_tools_rely_on() {
         ("role", json!("leader")),
         ("leader", json!("node1")),
         ("leader_url", json!(format!("http://127.0.0.1:{}", node.port()))),
-        ("revision", json!(1)),
+        ("revision", json!(2)),
         ("version", json!(env!("CARGO_PKG_VERSION"))),
     ] {
         assert_eq!(health[field], value, "{field}");
@@ -144,7 +144,7 @@ fn exactly_the_documented_metrics_are_served() {
         "kv_raft_is_removed 0",
         "kv_raft_proposals_total{result=\"applied\"} 1",
         "kv_store_keys 1",
-        "kv_store_revision 1",
+        "kv_store_revision 2",
         "kv_http_requests_total{route=\"/kv/{key}\",method=\"PUT\",code=\"201\"} 1",
         "kv_http_inflight 1",
     ] {
@@ -162,6 +162,6 @@ fn the_root_page_shows_how_to_start() {
     assert_eq!(version, json!({"name": "kv-daemon", "version": env!("CARGO_PKG_VERSION")}));
     for path in ["/", "/version", "/metrics", "/health"] {
         assert_eq!(node.get(path).header("kv-served-by"), "node1", "{path}");
-        assert_eq!(node.get(path).header("kv-revision"), "0", "{path}");
+        assert_eq!(node.get(path).header("kv-revision"), "1", "{path}");
     }
 }

@@ -15,15 +15,15 @@ fn a_value_is_created_replaced_read_and_deleted() {
     assert_eq!(created.status, 201);
     assert_eq!(
         created.json(),
-        json!({"key": "app/color", "revision": 1, "version": 1, "created": true})
+        json!({"key": "app/color", "revision": 2, "version": 1, "created": true})
     );
-    assert_eq!((created.header("etag"), created.header("kv-revision")), ("\"1\"", "1"));
+    assert_eq!((created.header("etag"), created.header("kv-revision")), ("\"2\"", "2"));
 
     let replaced = node.put("/kv/app/color", b"red");
     assert_eq!(replaced.status, 200);
     assert_eq!(
         replaced.json(),
-        json!({"key": "app/color", "revision": 2, "version": 2, "created": false})
+        json!({"key": "app/color", "revision": 3, "version": 2, "created": false})
     );
 
     let got = node.get("/kv/app/color");
@@ -31,9 +31,9 @@ fn a_value_is_created_replaced_read_and_deleted() {
     for (name, value) in [
         ("content-type", "application/octet-stream"),
         ("x-content-type-options", "nosniff"),
-        ("etag", "\"2\""),
-        ("kv-revision", "2"),
-        ("kv-create-revision", "1"),
+        ("etag", "\"3\""),
+        ("kv-revision", "3"),
+        ("kv-create-revision", "2"),
         ("kv-version", "2"),
         ("kv-consistency", "linearizable"),
         ("kv-served-by", "node1"),
@@ -42,13 +42,13 @@ fn a_value_is_created_replaced_read_and_deleted() {
     }
 
     let deleted = node.ask("DELETE", "/kv/app/color", &[], b"");
-    assert_eq!((deleted.status, deleted.json()), (200, json!({"deleted": 1, "revision": 3})));
+    assert_eq!((deleted.status, deleted.json()), (200, json!({"deleted": 1, "revision": 4})));
     let again = node.ask("DELETE", "/kv/app/color", &[], b"");
-    assert_eq!((again.status, again.json()), (200, json!({"deleted": 0, "revision": 3})));
+    assert_eq!((again.status, again.json()), (200, json!({"deleted": 0, "revision": 4})));
 
     let gone = node.get("/kv/app/color");
     assert_eq!((gone.status, gone.problem().as_str()), (404, "no-key"));
-    assert_eq!((gone.header("kv-revision"), gone.json()["revision"].clone()), ("3", json!(3)));
+    assert_eq!((gone.header("kv-revision"), gone.json()["revision"].clone()), ("4", json!(4)));
     assert!(gone.json().get("outcome").is_none(), "errors of reads have no outcome");
 }
 
@@ -81,23 +81,23 @@ fn a_write_with_a_failed_condition_changes_nothing() {
         assert_eq!(json.get("current_revision").cloned().unwrap_or_default(), current);
     };
     failed(put("if-match: *", ""), json!(null));
-    failed(put("if-match: \"1\"", ""), json!(null));
-    failed(put("", "?cas=1"), json!(null));
+    failed(put("if-match: \"2\"", ""), json!(null));
+    failed(put("", "?cas=2"), json!(null));
     assert_eq!(put("if-none-match: *", "").status, 201);
-    failed(put("if-none-match: *", ""), json!(1));
-    failed(put("", "?cas=0"), json!(1));
-    failed(put("if-match: \"2\"", ""), json!(1));
-    assert_eq!(put("if-match: \"7\", \"1\"", "").header("etag"), "\"2\"");
-    assert_eq!(put("", "?cas=2").header("etag"), "\"3\"");
-    assert_eq!(put("if-match: *", "").header("etag"), "\"4\"");
-    failed(put("if-none-match: \"4\"", ""), json!(4));
+    failed(put("if-none-match: *", ""), json!(2));
+    failed(put("", "?cas=0"), json!(2));
+    failed(put("if-match: \"3\"", ""), json!(2));
+    assert_eq!(put("if-match: \"7\", \"2\"", "").header("etag"), "\"3\"");
+    assert_eq!(put("", "?cas=3").header("etag"), "\"4\"");
+    assert_eq!(put("if-match: *", "").header("etag"), "\"5\"");
+    failed(put("if-none-match: \"5\"", ""), json!(5));
 
     let delete = |query: &str| node.ask("DELETE", &format!("/kv/a{query}"), &[], b"");
-    failed(delete("?cas=3"), json!(4));
-    assert_eq!(delete("?cas=4").json(), json!({"deleted": 1, "revision": 5}));
+    failed(delete("?cas=4"), json!(5));
+    assert_eq!(delete("?cas=5").json(), json!({"deleted": 1, "revision": 6}));
     assert_eq!(
         node.get("/health").json()["revision"],
-        5,
+        6,
         "failed writes must not change the revision"
     );
 }
@@ -107,12 +107,12 @@ fn reads_can_be_conditional() {
     let node = OneNode::start("");
     node.put("/kv/a", b"x");
     let get = |line: &str| node.ask("GET", "/kv/a", &[line], b"");
-    let unchanged = get("if-none-match: \"1\"");
-    assert_eq!((unchanged.status, unchanged.header("etag")), (304, "\"1\""));
+    let unchanged = get("if-none-match: \"2\"");
+    assert_eq!((unchanged.status, unchanged.header("etag")), (304, "\"2\""));
     assert_eq!(get("if-none-match: *").status, 304);
-    assert_eq!(get("if-none-match: \"2\"").text(), "x");
-    assert_eq!(get("if-match: \"1\"").text(), "x");
-    assert_eq!(get("if-match: \"2\"").status, 412);
+    assert_eq!(get("if-none-match: \"3\"").text(), "x");
+    assert_eq!(get("if-match: \"2\"").text(), "x");
+    assert_eq!(get("if-match: \"3\"").status, 412);
 }
 
 #[test]
@@ -223,14 +223,14 @@ fn lists_have_pages_and_filters() {
     assert_eq!(keys(&list("prefix=a/")), ["a/1", "a/2", "a/3"]);
     assert_eq!(keys(&list("prefix=a%2F&start=a/2")), ["a/2", "a/3"]);
     assert_eq!(keys(&list("start=b")), ["b/1", "/w=="]);
-    assert_eq!(list("prefix=a/&count"), json!({"count": 3, "revision": 5}));
+    assert_eq!(list("prefix=a/&count"), json!({"count": 3, "revision": 6}));
     assert_eq!(
         list("prefix=b/"),
         json!({
             "items": [{
-                "key": "b/1", "value": "b/1", "revision": 4, "create_revision": 4, "version": 1
+                "key": "b/1", "value": "b/1", "revision": 5, "create_revision": 5, "version": 1
             }],
-            "next": null, "count": 1, "revision": 5
+            "next": null, "count": 1, "revision": 6
         })
     );
     assert!(list("keys")["items"][0].get("value").is_none());
@@ -311,12 +311,12 @@ fn an_upload_above_the_limit_is_refused_before_it_is_sent() {
 fn the_format_of_the_answer_can_be_chosen() {
     let node = OneNode::start("");
     let minimal = node.ask("PUT", "/kv/a", &["prefer: return=minimal"], b"x");
-    assert_eq!((minimal.status, minimal.header("etag")), (204, "\"1\""));
+    assert_eq!((minimal.status, minimal.header("etag")), (204, "\"2\""));
     assert_eq!(minimal.header("preference-applied"), "return=minimal");
     let json = node.ask("GET", "/kv/a?pretty", &["accept: application/json"], b"");
     assert_eq!(
         json.json(),
-        json!({"key": "a", "value": "x", "revision": 1, "create_revision": 1, "version": 1})
+        json!({"key": "a", "value": "x", "revision": 2, "create_revision": 2, "version": 1})
     );
     assert!(json.text().starts_with("{\n  \"key\": \"a\",\n"));
     // `curl -d` sends the content type of a form. The value is stored unchanged.
@@ -356,8 +356,8 @@ fn pitfall_37_what_was_acknowledged_is_there_after_a_restart() {
     node.put("/kv/a", b"y");
     node.restart();
     let got = node.get("/kv/a");
-    assert_eq!((got.text(), got.header("etag"), got.header("kv-version")), ("y", "\"2\"", "2"));
-    assert_eq!(node.put("/kv/a", b"z").json()["revision"], 3);
+    assert_eq!((got.text(), got.header("etag"), got.header("kv-version")), ("y", "\"3\"", "2"));
+    assert_eq!(node.put("/kv/a", b"z").json()["revision"], 4);
 }
 
 #[test]
@@ -393,7 +393,7 @@ fn keys_are_listed_as_folders_and_as_lines() {
     assert_eq!(all.len(), 5);
     assert_eq!(
         all[0],
-        json!({"key": "app/a", "value": "1", "revision": 1, "create_revision": 1, "version": 1})
+        json!({"key": "app/a", "value": "1", "revision": 2, "create_revision": 2, "version": 1})
     );
     let last = lines("/kv?reverse&limit=1&keys");
     assert_eq!((last.len(), &last[0]["key"], &last[0]["value"]), (1, &json!("z/1"), &json!(null)));

@@ -10,11 +10,11 @@ fn a_lease_that_nobody_renews_ends_with_its_keys() {
     let node = OneNode::start("");
     let granted = node.ask("POST", "/leases", &[], br#"{"ttl":"1s"}"#);
     assert_eq!((granted.status, granted.json()), (201, json!({"id": 1, "ttl_ms": 1000})));
-    assert_eq!(node.put("/kv/web-1?lease=1", b"10.0.0.1").json()["revision"], 1);
-    assert_eq!(node.put("/kv/web-2?lease=1", b"10.0.0.2").json()["revision"], 2);
+    assert_eq!(node.put("/kv/web-1?lease=1", b"10.0.0.1").json()["revision"], 2);
+    assert_eq!(node.put("/kv/web-2?lease=1", b"10.0.0.2").json()["revision"], 3);
     node.put("/kv/stays", b"1");
     // Both keys are deleted in one step.
-    wait_until("the lease ends", || node.get("/kv?keys").json()["revision"] == 4);
+    wait_until("the lease ends", || node.get("/kv?keys").json()["revision"] == 5);
     assert_eq!(node.get("/kv?keys").json()["count"], 1);
     assert_eq!(node.get("/leases/1").status, 404);
     assert_eq!(node.put("/kv/web-1?lease=1", b"x").json()["type"], "urn:kv:no-lease");
@@ -31,6 +31,7 @@ fn a_lease_is_renewed_shown_and_revoked() {
     node.put("/kv/a?lease=7", b"1");
     let got = node.get("/kv/a");
     assert_eq!((got.header("kv-lease"), got.header("kv-ttl-ms")), ("7", "3600000"));
+    assert_eq!(node.get("/kv").json()["items"][0]["lease"], 7);
 
     let lease = node.ask("POST", "/leases/7/keepalive", &[], b"").json();
     let expected = json!({
@@ -41,7 +42,7 @@ fn a_lease_is_renewed_shown_and_revoked() {
     assert_eq!(node.get("/leases").json(), json!({"leases": [7], "next": null}));
     assert_eq!(
         node.ask("DELETE", "/leases/7", &[], b"").json(),
-        json!({"deleted": 1, "revision": 2})
+        json!({"deleted": 1, "revision": 3})
     );
     assert_eq!((node.get("/kv/a").status, node.get("/leases/7").status), (404, 404));
     for (method, target) in
@@ -56,7 +57,7 @@ fn a_key_expires_unless_it_is_written_again() {
     let mut node = OneNode::start("");
     node.put("/kv/long", b"1");
     node.put("/kv/long?ttl=1h", b"2");
-    let old = node.get("/kv/long?rev=1");
+    let old = node.get("/kv/long?rev=2");
     assert_eq!((old.text(), old.header("kv-ttl-ms")), ("1", ""), "it did not expire then");
     assert_eq!(node.put("/kv/short?ttl=1s", b"1").status, 201);
     assert_eq!(node.put("/kv/kept?ttl=1s", b"1").status, 201);
@@ -77,7 +78,7 @@ fn a_write_with_the_same_idempotency_key_is_carried_out_once() {
         node.ask("PUT", "/kv/n", &["Idempotency-Key: order-17"], value)
     };
     let first = put(&node, b"1");
-    assert_eq!((first.status, first.header("etag")), (201, "\"1\""));
+    assert_eq!((first.status, first.header("etag")), (201, "\"2\""));
     node.put("/kv/n", b"2");
     let again = put(&node, b"1");
     assert_eq!((again.status, again.json()), (201, first.json()));

@@ -23,19 +23,19 @@ fn ten_thousand_keys_are_written_in_one_step() {
     let put = |n: u32| json!({"put": {"key": format!("k{n:05}"), "value": format!("v{n}")}});
     let batch = json!({"success": (0..10_000).map(put).collect::<Vec<_>>()});
     let reply = txn(&node, &batch);
-    assert_eq!((reply.status, reply.header("kv-revision")), (200, "1"));
+    assert_eq!((reply.status, reply.header("kv-revision")), (200, "2"));
     let result = reply.json();
-    assert_eq!((&result["succeeded"], &result["revision"]), (&json!(true), &json!(1)));
+    assert_eq!((&result["succeeded"], &result["revision"]), (&json!(true), &json!(2)));
     assert_eq!(result["results"].as_array().unwrap().len(), 10_000);
     assert_eq!((count(&node, ""), count(&node, "prefix=k00")), (10_000, 1000));
     let last = node.get("/kv/k09999");
-    assert_eq!((last.text(), last.header("etag")), ("v9999", "\"1\""));
+    assert_eq!((last.text(), last.header("etag")), ("v9999", "\"2\""));
 
     let deleted = node.ask("DELETE", "/kv?prefix=k00&start=k005", &[], b"");
-    assert_eq!(deleted.json(), json!({"deleted": 500, "revision": 2}));
+    assert_eq!(deleted.json(), json!({"deleted": 500, "revision": 3}));
     let deleted = node.ask("DELETE", "/kv?all", &[], b"");
-    assert_eq!(deleted.json(), json!({"deleted": 9500, "revision": 3}));
-    assert_eq!(node.ask("DELETE", "/kv?all", &[], b"").json()["revision"], 3);
+    assert_eq!(deleted.json(), json!({"deleted": 9500, "revision": 4}));
+    assert_eq!(node.ask("DELETE", "/kv?all", &[], b"").json()["revision"], 4);
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn a_condition_decides_which_operations_are_executed() {
     assert_eq!(taken["results"][1], json!({"put": {"created": true, "version": 1}}));
     assert_eq!(node.get("/kv/%ff").body, b"\xfe");
     let refused = txn(&node, &take);
-    let item = json!({"revision": 1, "create_revision": 1, "version": 1});
+    let item = json!({"revision": 2, "create_revision": 2, "version": 1});
     let (mut got, mut listed) = (item.clone(), item);
     got["value"] = json!("me");
     listed["key"] = json!("lock");
-    let page = json!({"items": [listed], "next": null, "count": 1, "revision": 1});
+    let page = json!({"items": [listed], "next": null, "count": 1, "revision": 2});
     let expected =
-        json!({"succeeded": false, "revision": 1, "results": [{"get": got}, {"list": page}]});
+        json!({"succeeded": false, "revision": 2, "results": [{"get": got}, {"list": page}]});
     assert_eq!((refused.status, refused.json()), (200, expected));
 }
 
@@ -89,7 +89,7 @@ fn invalid_transactions_are_refused_with_a_reason() {
         assert_eq!(reply.status, 400, "{target}");
         assert!(reply.json()["detail"].as_str().unwrap().contains(why), "{}", reply.text());
     }
-    assert_eq!(node.get("/health").json()["revision"], 0);
+    assert_eq!(node.get("/health").json()["revision"], 1);
 }
 
 #[test]
@@ -101,12 +101,12 @@ fn a_write_can_return_the_previous_record() {
     let first = put("1", "");
     assert_eq!((first.status, &first.json()["previous"]), (201, &json!(null)));
     let second = put("2", "");
-    let previous = json!({"value": "1", "revision": 1, "create_revision": 1, "version": 1});
+    let previous = json!({"value": "1", "revision": 2, "create_revision": 2, "version": 1});
     let expected =
-        json!({"key": "a", "revision": 2, "version": 2, "created": false, "previous": previous});
-    assert_eq!((second.status, second.json(), second.header("etag")), (200, expected, "\"2\""));
-    let failed = put("3", "&cas=1");
-    assert_eq!((failed.status, &failed.json()["current_revision"]), (412, &json!(2)));
+        json!({"key": "a", "revision": 3, "version": 2, "created": false, "previous": previous});
+    assert_eq!((second.status, second.json(), second.header("etag")), (200, expected, "\"3\""));
+    let failed = put("3", "&cas=2");
+    assert_eq!((failed.status, &failed.json()["current_revision"]), (412, &json!(3)));
     let deleted = node.ask("DELETE", "/kv/a?prev", &[], b"").json();
     assert_eq!((&deleted["deleted"], &deleted["previous"]["value"]), (&json!(1), &json!("2")));
 }

@@ -32,7 +32,7 @@ fn get(key: &str, record: Option<Record>, revision: u64) -> Step {
 
 fn record(value: &str, revision: u64, version: u64) -> Option<Record> {
     let value = value.to_owned().into();
-    Some(Record { value, create_revision: 1, mod_revision: revision, version })
+    Some(Record { value, create_revision: 1, mod_revision: revision, version, lease: 0 })
 }
 
 /// A history in which each request begins after the answer to the previous one. With `concurrent`,

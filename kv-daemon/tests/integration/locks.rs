@@ -90,6 +90,6 @@ fn the_next_one_gets_the_lock_after_the_holder_was_killed() {
     holder.kill().unwrap();
     holder.wait().unwrap();
     // Each holder has a higher number.
-    let next = lock("2s", "60s", "test $KV_FENCE -gt 1 && exit 9").output().unwrap();
+    let next = lock("2s", "60s", "test $KV_FENCE -gt 2 && exit 9").output().unwrap();
     assert_eq!(next.status.code(), Some(9), "{next:?}");
 }

@@ -205,7 +205,7 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
     // The node would not start with this line.
     assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
     let node = OneNode::start(&format!("--auth-file {file}"));
-    for (token, revision) in [(&stays, 1), (&leaves, 2), (&stays, 1)] {
+    for (token, revision) in [(&stays, 2), (&leaves, 3), (&stays, 2)] {
         let put = node.ask("PUT", "/kv/a", &[token, "Idempotency-Key: same"], b"1");
         assert_eq!(put.json()["revision"], revision);
     }
@@ -216,7 +216,7 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
         connection.send(request.as_bytes()).unwrap();
         connection
     };
-    let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=2"));
+    let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=3"));
     let mut upload = node.connect();
     let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{leaves}\r\ncontent-length: 1\r\n\r\n");
     upload.send(head.as_bytes()).unwrap();

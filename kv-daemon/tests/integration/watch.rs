@@ -60,28 +60,28 @@ fn events_have_ids_from_which_a_client_can_continue() {
     ]});
     node.ask("POST", "/txn", &[], batch.to_string().as_bytes());
     node.ask("DELETE", "/kv/a/1", &[], b"");
-    let text = stream.read_until("id:3.0").replace('\r', "");
+    let text = stream.read_until("id:4.0").replace('\r', "");
     let text = &text[text.find("event:put").unwrap()..];
-    assert!(text.contains("\"key\":\"a/1\",\"value\":\"1\",\"revision\":2"), "{text}");
+    assert!(text.contains("\"key\":\"a/1\",\"value\":\"1\",\"revision\":3"), "{text}");
     assert!(
-        text.contains("id:2.0") && text.contains("id:2.2") && !text.contains("id:2.1"),
+        text.contains("id:3.0") && text.contains("id:3.2") && !text.contains("id:3.1"),
         "{text}"
     );
     let deleted = stream.read_until("\"version\":1}}").rsplit("event:").next().unwrap();
     assert!(
-        deleted.contains("{\"key\":\"a/1\",\"revision\":3,\"previous\":{\"value\":\"1\""),
+        deleted.contains("{\"key\":\"a/1\",\"revision\":4,\"previous\":{\"value\":\"1\""),
         "{deleted}"
     );
 
     // In the middle of a transaction, after it, and from a revision.
-    let mut rest = Stream::open(node.port(), "", "last-event-id: 2.0\r\n");
-    assert!(rest.read_until("id:3.0").contains("id:2.1"));
-    let mut rest = Stream::open(node.port(), "", "last-event-id: 2\r\n");
-    assert!(!rest.read_until("id:3.0").contains("id:2."));
-    let mut key = Stream::open(node.port(), "key=b&from=1", "");
+    let mut rest = Stream::open(node.port(), "", "last-event-id: 3.0\r\n");
+    assert!(rest.read_until("id:4.0").contains("id:3.1"));
+    let mut rest = Stream::open(node.port(), "", "last-event-id: 3\r\n");
+    assert!(!rest.read_until("id:4.0").contains("id:3."));
+    let mut key = Stream::open(node.port(), "key=b&from=2", "");
     node.put("/kv/b", b"last");
-    let text = key.read_until("id:4.0");
-    assert!(text.contains("id:2.1") && !text.contains("id:2.0"), "{text}");
+    let text = key.read_until("id:5.0");
+    assert!(text.contains("id:3.1") && !text.contains("id:3.0"), "{text}");
 
     for (query, headers, status) in [
         ("key=a&prefix=b", "", 400),
@@ -101,15 +101,15 @@ fn a_read_can_wait_for_a_change() {
     node.put("/kv/a", b"1");
     let port = node.port();
     let waited = thread::scope(|scope| {
-        let request = Request::get("/kv/a?wait=1m&index=1");
+        let request = Request::get("/kv/a?wait=1m&index=2");
         let waiting = scope.spawn(move || send_once(port, &request).unwrap());
         wait_until("the read waits", || node.get("/metrics").text().contains("kv_watchers 1"));
         node.put("/kv/b", b"other");
         node.put("/kv/a", b"2");
         waiting.join().unwrap()
     });
-    assert_eq!((waited.text(), waited.header("etag")), ("2", "\"3\""));
-    assert_eq!(node.get("/kv/a?wait=1m&index=1").text(), "2", "it has changed already");
+    assert_eq!((waited.text(), waited.header("etag")), ("2", "\"4\""));
+    assert_eq!(node.get("/kv/a?wait=1m&index=2").text(), "2", "it has changed already");
     assert_eq!(node.get("/kv/a?wait=10ms&index=9").text(), "2");
     assert_eq!(node.get("/kv/a?wait=10ms").status, 400);
 }
@@ -118,9 +118,9 @@ fn a_read_can_wait_for_a_change() {
 fn older_states_can_be_read_until_the_history_is_compacted() {
     let node = OneNode::start("--quota 1MiB");
     (1..=3).for_each(|n| drop(node.put("/kv/a", n.to_string().as_bytes())));
-    assert_eq!(node.get("/kv/a?rev=2").text(), "2");
-    assert_eq!(node.get("/kv?rev=1").json()["items"][0]["value"], "1");
-    assert_eq!(node.get("/kv/a?rev=4").problem(), "future-revision");
+    assert_eq!(node.get("/kv/a?rev=3").text(), "2");
+    assert_eq!(node.get("/kv?rev=2").json()["items"][0]["value"], "1");
+    assert_eq!(node.get("/kv/a?rev=5").problem(), "future-revision");
     // The history may take an eighth of the quota.
     let mut connection = node.connect();
     let value = [b'v'; 1000];
@@ -128,8 +128,8 @@ fn older_states_can_be_read_until_the_history_is_compacted() {
         let put = Request::put("/kv/b", &value);
         assert_eq!(connection.call(&put).unwrap().status / 100, 2);
     }
-    wait_until("the leader compacts the history", || node.get("/kv/a?rev=2").status == 410);
-    let refused = Stream::open(node.port(), "from=2", "");
+    wait_until("the leader compacts the history", || node.get("/kv/a?rev=3").status == 410);
+    let refused = Stream::open(node.port(), "from=3", "");
     assert!(refused.received.starts_with("HTTP/1.1 410"), "{}", refused.received);
     assert_eq!(node.get("/kv/a").text(), "3");
 }
@@ -191,7 +191,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
         });
         let watcher = scope.spawn(|| {
             handle.block_on(async {
-                let mut next = EventId { revision: 1, number: 0 };
+                let mut next = EventId { revision: 2, number: 0 };
                 let mut round = 0;
                 while round < reconnects || !kills_are_over.load(Ordering::Relaxed) {
                     round += 1;
@@ -215,7 +215,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
         let next = watcher.join().expect("every event came once and in order");
         stop.store(true, Ordering::Relaxed);
         let last = acknowledged.load(Ordering::Relaxed);
-        println!("{} events were seen, {last} revisions were acknowledged", next.revision - 1);
+        println!("{} events were seen, {last} revisions were acknowledged", next.revision - 2);
         // What was acknowledged in the meantime comes too.
         let missing = (last + 1).saturating_sub(next.revision) as usize;
         let events = handle.block_on(next_events(client, next, missing));
@@ -230,12 +230,12 @@ fn a_long_poll_waits_although_the_last_change_of_the_key_is_forgotten() {
     node.put("/kv/old", b"1");
     wait_until("its change is forgotten", || {
         node.put("/kv/other", &[b'x'; 60_000]);
-        node.get("/kv/old?rev=1").status == 410
+        node.get("/kv/old?rev=2").status == 410
     });
     let begin = Instant::now();
-    assert_eq!(node.get("/kv/old?wait=300ms&index=1").text(), "1");
+    assert_eq!(node.get("/kv/old?wait=300ms&index=2").text(), "1");
     assert!(Duration::from_millis(300) <= begin.elapsed());
-    assert_eq!(node.get("/kv/old?wait=1m&index=0").text(), "1", "it has changed since then");
+    assert_eq!(node.get("/kv/old?wait=1m&index=1").text(), "1", "it has changed since then");
 }
 
 /// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers -- --nocapture` shows what idle
@@ -279,7 +279,7 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
     wait_until("what happened since it began is forgotten", || {
         thread::sleep(Duration::from_millis(50));
         node.put("/kv/busy", &[b'x'; 2000]);
-        node.get("/kv/busy?rev=1").status == 410
+        node.get("/kv/busy?rev=2").status == 410
     });
     // An idle watch advances its position every two seconds, so keep writing for longer than that.
     for _ in 0..50 {

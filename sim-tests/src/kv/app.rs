@@ -407,8 +407,13 @@ mod tests {
     /// This transaction reads its key, deletes it, and writes it again.
     #[test]
     fn the_last_revision_is_that_of_the_own_write() {
-        let record =
-            Record { value: Bytes::new(), create_revision: 3, mod_revision: 3, version: 1 };
+        let record = Record {
+            value: Bytes::new(),
+            create_revision: 3,
+            mod_revision: 3,
+            version: 1,
+            lease: 0,
+        };
         let operations = vec![
             OperationResult::Got(Some(record)),
             OperationResult::Deleted { deleted: 1 },

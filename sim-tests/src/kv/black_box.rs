@@ -107,7 +107,10 @@ fn groups(history: &History) -> Vec<Group<'_>> {
         Request::Put { .. } | Request::Delete { .. } | Request::Transaction { .. } => {
             it.answered().is_some() || it.may_take_effect()
         }
-        Request::Lease { .. } | Request::List { .. } | Request::SetMap { .. } => false,
+        Request::Lease { .. }
+        | Request::List { .. }
+        | Request::SetMap { .. }
+        | Request::Compact { .. } => false,
     };
     let (all_keys, clusters) = (all_keys(history), clusters_of_keys(history));
     let mut members = Vec::new();
@@ -175,7 +178,10 @@ impl Action {
             Request::Transaction { command, .. } => {
                 return Action::of_transaction(&Command::decode(command).ok()?, all_keys);
             }
-            Request::Lease { .. } | Request::List { .. } | Request::SetMap { .. } => return None,
+            Request::Lease { .. }
+            | Request::List { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => return None,
         };
         let compares = compares(condition).into_iter().map(|test| (key.clone(), test)).collect();
         Some(Action::Write { compares, then: vec![change], otherwise: Vec::new() })
@@ -206,6 +212,8 @@ impl Action {
             command::Operation::Get(key) => Some(Change::Get(key.clone())),
             command::Operation::List(_)
             | command::Operation::Expire { .. }
+            | command::Operation::Query(_)
+            | command::Operation::Rewrite { .. }
             | command::Operation::Transaction(_) => None,
         };
         Some(Action::Write {

@@ -201,7 +201,8 @@ impl Operation {
             | Request::Delete { .. }
             | Request::Transaction { .. }
             | Request::Lease { .. }
-            | Request::SetMap { .. } => true,
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => true,
         }
     }
 }
@@ -232,7 +233,8 @@ pub fn revision_of(answer: &Answer) -> Option<u64> {
         Answer::LeaseGranted { .. }
         | Answer::Lease(_)
         | Answer::Leases(_)
-        | Answer::MapSet { .. } => None,
+        | Answer::MapSet { .. }
+        | Answer::Compacted { .. } => None,
     }
 }
 
@@ -261,6 +263,7 @@ impl fmt::Display for Operation {
             },
             Request::Lease { action, .. } => write!(f, " {action:?}")?,
             Request::List { query, .. } => write!(f, " list {query:?}")?,
+            Request::Compact { revision } => write!(f, " compact to {revision}")?,
             Request::SetMap { cluster, .. } => write!(f, " set map of {cluster}")?,
         }
         if !self.is_linearizable() {

@@ -120,12 +120,14 @@ fn is_carried_out(map: &ShardMap, cluster: Cluster, command: &Bytes) -> bool {
     compares
         && operations.all(|operation| match operation {
             Operation::Put { key, .. }
+            | Operation::Rewrite { key, .. }
             | Operation::Expire { key, .. }
             | Operation::Get(key)
             | Operation::Delete(Keys::One(key)) => is_ours(key),
-            Operation::Delete(Keys::Range(_)) | Operation::List(_) | Operation::Transaction(_) => {
-                true
-            }
+            Operation::Delete(Keys::Range(_))
+            | Operation::List(_)
+            | Operation::Query(_)
+            | Operation::Transaction(_) => true,
         })
 }
 

@@ -18,7 +18,7 @@ use super::Inconsistency;
 use super::history::{self, LoggedCommand};
 
 /// The state of a cluster after an entry of its log.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Reference {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
@@ -52,6 +52,20 @@ pub(super) enum Effect {
     Earlier(Answer),
     /// The store refused it, or no client asked for it.
     None,
+}
+
+impl Default for Reference {
+    fn default() -> Reference {
+        Reference {
+            records: BTreeMap::new(),
+            revision: 1,
+            leases: BTreeMap::new(),
+            last_lease: 0,
+            last_id: 0,
+            answers: BTreeMap::new(),
+            events: Vec::new(),
+        }
+    }
 }
 
 impl Reference {
@@ -132,7 +146,6 @@ impl Reference {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
                 self.number_of(*id).is_some()
             }
-            Operation::Transaction(inner) => self.has_leases_of(inner),
             _ => true,
         })
     }
@@ -187,18 +200,6 @@ impl Reference {
 
     fn execute(&mut self, command: &Command, now: Time) -> Answer {
         let (next, mut operations) = (self.revision + 1, Vec::new());
-        let succeeded = self.execute_inside(command, next, now, &mut operations);
-        Answer::Transaction(TransactionResult { succeeded, revision: self.revision, operations })
-    }
-
-    /// Returns whether all compares held. A change sets the revision to `next`.
-    fn execute_inside(
-        &mut self,
-        command: &Command,
-        next: u64,
-        now: Time,
-        results: &mut Vec<OperationResult>,
-    ) -> bool {
         let succeeded = command.compares.iter().all(|compare| self.holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
@@ -215,21 +216,17 @@ impl Reference {
                     let found = self.records.contains_key(key);
                     if found {
                         self.expire(key, *expiry, now);
+                        self.note_lease(key, *expiry, next);
                     }
                     OperationResult::Expires { found }
                 }
-                Operation::Transaction(inner) => {
-                    let mut inside = Vec::new();
-                    let succeeded = self.execute_inside(inner, next, now, &mut inside);
-                    let count = inside.len() as u32;
-                    results.push(OperationResult::Transaction { succeeded, results: count });
-                    results.extend(inside);
-                    continue;
+                Operation::Transaction(_) | Operation::Query(_) | Operation::Rewrite { .. } => {
+                    unreachable!("no simulated client sends this")
                 }
             };
-            results.push(result);
+            operations.push(result);
         }
-        succeeded
+        Answer::Transaction(TransactionResult { succeeded, revision: self.revision, operations })
     }
 
     fn put(&mut self, key: &Bytes, value: &Bytes, revision: u64) -> OperationResult {
@@ -241,6 +238,7 @@ impl Reference {
             create_revision: previous.as_ref().map_or(revision, |it| it.create_revision),
             mod_revision: revision,
             version: previous.as_ref().map_or(0, |it| it.version) + 1,
+            lease: 0,
         };
         let (created, version) = (previous.is_none(), record.version);
         self.records.insert(key.clone(), record);
@@ -265,6 +263,15 @@ impl Reference {
         };
         let lease = number.and_then(|number| self.leases.get_mut(&number));
         lease.expect("the lease exists").keys.insert(key.clone());
+    }
+
+    /// Names the lease in the record, and in the event of a put directly before.
+    fn note_lease(&mut self, key: &Bytes, expiry: Expiry, revision: u64) {
+        let event = self.events.last_mut().filter(|it| it.id.revision == revision && it.key == key);
+        let written = event.and_then(|event| event.record.as_mut());
+        for record in self.records.get_mut(key).into_iter().chain(written) {
+            record.lease = if let Expiry::WithLease { id } = expiry { id } else { 0 };
+        }
     }
 
     /// Adds the change that has just been made.
@@ -334,7 +341,10 @@ impl Reference {
                 Answer::Leases(ids.into_iter().filter(|id| after.max(&0) < id).collect())
             }
             Request::Lease { action, .. } => self.read_lease(action, read.begin.time, given),
-            Request::Put { .. } | Request::Delete { .. } | Request::SetMap { .. } => {
+            Request::Put { .. }
+            | Request::Delete { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => {
                 unreachable!("a read")
             }
         }

@@ -206,7 +206,8 @@ fn changed_something(answer: &Answer) -> bool {
         | Answer::LeaseGranted { .. }
         | Answer::Lease(_)
         | Answer::Leases(_)
-        | Answer::MapSet { .. } => false,
+        | Answer::MapSet { .. }
+        | Answer::Compacted { .. } => false,
     }
 }
 
@@ -362,7 +363,8 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         | Request::Transaction { .. }
         | Request::Lease { .. }
         | Request::List { .. }
-        | Request::SetMap { .. } => None,
+        | Request::SetMap { .. }
+        | Request::Compact { .. } => None,
     }?;
     Some(match request.retry_key() {
         Some(retry_key) => WriteContent::Once(retry_key.clone(), Box::new(content)),

@@ -80,7 +80,7 @@ pub fn linearizable_history(rng: &mut Rng, shape: Shape) -> History {
         index: Index(0),
         now: 0,
         abandoned: Vec::new(),
-        revisions: vec![1],
+        revisions: vec![2],
     };
     let mut clients: Vec<Option<Client>> = (0..shape.clients).map(|_| None).collect();
     let mut begun = 0;

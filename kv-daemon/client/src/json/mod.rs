@@ -18,7 +18,8 @@ use kv_service::request::{Event, KEY_BYTES_MAX, ListShape, Listed, Record};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::{Map, Value};
 
-/// A record as JSON: `key`, `value`, `revision`, `create_revision`, `version`.
+/// A record as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `lease` if it
+/// has one.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemJson<'a> {
     /// Its key; `None` if the reader knows it.
@@ -60,6 +61,9 @@ impl Serialize for EventJson<'_> {
         if let Some(record) = record {
             map.serialize_entry("create_revision", &record.create_revision)?;
             map.serialize_entry("version", &record.version)?;
+            if record.lease != 0 {
+                map.serialize_entry("lease", &record.lease)?;
+            }
         }
         if self.with_previous {
             let item = |record| ItemJson { key: None, record, with_value: true };
@@ -81,6 +85,9 @@ impl Serialize for ItemJson<'_> {
         map.serialize_entry("revision", &self.record.mod_revision)?;
         map.serialize_entry("create_revision", &self.record.create_revision)?;
         map.serialize_entry("version", &self.record.version)?;
+        if self.record.lease != 0 {
+            map.serialize_entry("lease", &self.record.lease)?;
+        }
         map.end()
     }
 }
@@ -150,6 +157,8 @@ pub(crate) struct ReceivedItem {
     revision: u64,
     create_revision: u64,
     version: u64,
+    #[serde(default)]
+    lease: u64,
 }
 
 /// Reads the key and the value of an [`ItemJson`]; other fields do not matter. The error says what
@@ -225,6 +234,7 @@ impl ReceivedItem {
             create_revision: self.create_revision,
             mod_revision: self.revision,
             version: self.version,
+            lease: self.lease,
         }
     }
 }
@@ -245,7 +255,7 @@ mod tests {
 
     fn record(value: &'static [u8]) -> Record {
         let value = Bytes::from_static(value);
-        Record { value, create_revision: 1, mod_revision: 7, version: 3 }
+        Record { value, create_revision: 1, mod_revision: 7, version: 3, lease: 0 }
     }
 
     #[test]

@@ -379,19 +379,19 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 
 /// A transaction as JSON, as [`parse`] reads it.
 ///
-/// # Panics
-/// If a compare has a list of revisions, for which there is no JSON.
-pub fn to_json(command: &Command) -> Value {
-    let compares: Vec<Value> = command.compares.iter().map(compare_json).collect();
-    let operations = |list: &[Operation]| list.iter().map(operation_json).collect::<Vec<_>>();
-    json!({
+/// `None` if it has a part that JSON has no form for: lists of revisions, queries and rewrites.
+pub fn to_json(command: &Command) -> Option<Value> {
+    let compares: Vec<Value> = command.compares.iter().map(compare_json).collect::<Option<_>>()?;
+    let operations =
+        |list: &[Operation]| list.iter().map(operation_json).collect::<Option<Vec<_>>>();
+    Some(json!({
         "compare": compares,
-        "success": operations(&command.then),
-        "failure": operations(&command.otherwise),
-    })
+        "success": operations(&command.then)?,
+        "failure": operations(&command.otherwise)?,
+    }))
 }
 
-fn compare_json(compare: &Compare) -> Value {
+fn compare_json(compare: &Compare) -> Option<Value> {
     let mut fields = keys_fields(&compare.keys);
     let relation = match &compare.test {
         Test::Number(field, relation, number) => {
@@ -409,9 +409,7 @@ fn compare_json(compare: &Compare) -> Value {
             insert_bytes(&mut fields, "value", value);
             relation
         }
-        Test::RevisionAmong(_) | Test::RevisionNotAmong(_) => {
-            unreachable!("only the headers If-Match and If-None-Match have lists of revisions")
-        }
+        Test::RevisionAmong(_) | Test::RevisionNotAmong(_) => return None,
     };
     let op = match relation {
         Relation::Equal => "=",
@@ -420,11 +418,11 @@ fn compare_json(compare: &Compare) -> Value {
         Relation::Less => "<",
     };
     fields.insert("op".to_owned(), op.into());
-    fields.into()
+    Some(fields.into())
 }
 
-fn operation_json(operation: &Operation) -> Value {
-    match operation {
+fn operation_json(operation: &Operation) -> Option<Value> {
+    Some(match operation {
         Operation::Put { key, value } => {
             let mut fields = keys_fields(&Keys::One(key.clone()));
             insert_bytes(&mut fields, "value", value);
@@ -454,8 +452,9 @@ fn operation_json(operation: &Operation) -> Value {
             }
             json!({ "expire": fields })
         }
-        Operation::Transaction(inner) => json!({ "transaction": to_json(inner) }),
-    }
+        Operation::Transaction(inner) => json!({ "transaction": to_json(inner)? }),
+        Operation::Query(_) | Operation::Rewrite { .. } => return None,
+    })
 }
 
 fn keys_fields(keys: &Keys) -> Map<String, Value> {
@@ -519,7 +518,7 @@ mod tests {
             Operation::Expire { key: text("a"), expiry: Expiry::WithLease { id: 7 } },
         ];
         assert_eq!(command, Command { compares, then, otherwise });
-        assert_eq!(parse(to_json(&command).to_string().as_bytes()), Ok(command));
+        assert_eq!(parse(to_json(&command).unwrap().to_string().as_bytes()), Ok(command));
         assert_eq!(parse(b"{}"), Ok(Command::default()));
     }
 

@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn results_have_the_names_of_their_operations() {
-        let record = Record { value: text("v"), create_revision: 1, mod_revision: 2, version: 3 };
+        let record =
+            Record { value: text("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
         let listed =
             Listed { items: vec![(text("k"), record.clone())], count: 1, ..Listed::default() };
         let result = TransactionResult {

@@ -49,7 +49,7 @@ use crate::request::{
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
 use crate::store::answers::{KeepValues, encode_with_retry_key};
-use crate::store::command::{Command, Refusal, Reply};
+use crate::store::command::{Command, Reply, encode_compact};
 use crate::store::ownership::{ShardCommand, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, LeaseCommand, Store};
@@ -199,7 +199,8 @@ impl Call {
             Request::Put { .. }
             | Request::Delete { .. }
             | Request::Transaction { .. }
-            | Request::SetMap { .. } => unreachable!("a write is never answered from the store"),
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => unreachable!("a write is never answered from the store"),
         }
     }
 
@@ -241,16 +242,16 @@ impl Call {
 
     /// Refuses what the leader would refuse too, before anything is sent.
     fn validate(&self) -> Result<(), Reason> {
-        self.request.validate().map_err(invalid)?;
+        self.request.validate().map_err(Reason::invalid)?;
         let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
         let largest_value = match &self.request {
             Request::Put { value, .. } => value.len(),
             Request::Transaction { command, only_reads, .. } => {
                 let decoded =
                     Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
-                decoded.validate(command.len()).map_err(|why| Reason::Invalid { why })?;
+                decoded.validate(command.len())?;
                 if decoded.only_reads() != *only_reads {
-                    return Err(invalid(
+                    return Err(Reason::invalid(
                         "the request does not say correctly whether it only reads",
                     ));
                 }
@@ -318,6 +319,7 @@ impl Call {
                 ShardCommand::SetMap { cluster, text }.encode()
             }
             Request::Transaction { command, .. } => command.clone(),
+            Request::Compact { revision } => encode_compact(*revision),
             Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
                 let key = key.clone().unwrap_or_default();
                 LeaseCommand::Grant { id: *id, ttl_ms: *ttl_ms, key }.encode()
@@ -449,7 +451,7 @@ impl Call {
             // The other node may have applied the write, but its answer does not belong to this
             // request.
             Forwarded::Answered(Ok(_)) => self.fail(
-                invalid("the answer of the other node does not match the request"),
+                Reason::invalid("the answer of the other node does not match the request"),
                 Outcome::Unknown,
             ),
             Forwarded::Answered(Err(failure)) => {
@@ -549,13 +551,8 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::Transaction(result) => {
             answer_of_transaction(request, result).ok_or(Reason::RetryKeyReused)
         }
-        Reply::Refused(Refusal::TooManyKeys) => Err(Reason::TooManyKeys),
-        Reply::Refused(Refusal::ResultsTooLarge) => Err(invalid(
-            "the results of the transaction are larger than 8 MiB; read less at a time",
-        )),
-        Reply::Refused(Refusal::NoLease { id }) | Reply::NoLease { id } => {
-            Err(Reason::NoLease { id })
-        }
+        Reply::Refused(refusal) => Err(refusal.into()),
+        Reply::NoLease { id } => Err(Reason::NoLease { id }),
         Reply::Granted { id, ttl_ms } => Ok(Answer::LeaseGranted { id, ttl_ms }),
         Reply::LeasesEnded { deleted, revision } => Ok(Answer::LeaseRevoked { deleted, revision }),
         Reply::LeaseExists { id } => Err(Reason::LeaseExists { id }),
@@ -571,10 +568,8 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         }
         Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
         Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
-        Reply::Compacted { .. }
-        | Reply::Forgotten
-        | Reply::Checkpoint
-        | Reply::HandoffsCompleted { .. } => {
+        Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
+        Reply::Forgotten | Reply::Checkpoint | Reply::HandoffsCompleted { .. } => {
             unreachable!("no request has this command")
         }
     }
@@ -600,11 +595,6 @@ fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option
     })
 }
 
-/// The request breaks a rule, which `why` states.
-fn invalid(why: &str) -> Reason {
-    Reason::Invalid { why: why.to_owned() }
-}
-
 /// Whether an answer is of the kind that this request gets.
 fn is_answer_to(request: &Request, answer: &Answer) -> bool {
     match (request, answer) {
@@ -624,7 +614,8 @@ fn is_answer_to(request: &Request, answer: &Answer) -> bool {
         )
         | (Request::Lease { action: LeaseAction::List { .. }, .. }, Answer::Leases(_))
         | (Request::List { .. }, Answer::Listed(_))
-        | (Request::SetMap { .. }, Answer::MapSet { .. }) => true,
+        | (Request::SetMap { .. }, Answer::MapSet { .. })
+        | (Request::Compact { .. }, Answer::Compacted { .. }) => true,
         (
             _,
             Answer::Got { .. }
@@ -637,7 +628,8 @@ fn is_answer_to(request: &Request, answer: &Answer) -> bool {
             | Answer::Lease(_)
             | Answer::Leases(_)
             | Answer::Listed(_)
-            | Answer::MapSet { .. },
+            | Answer::MapSet { .. }
+            | Answer::Compacted { .. },
         ) => false,
     }
 }

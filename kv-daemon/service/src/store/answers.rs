@@ -7,6 +7,8 @@
 //! The store never forgets one earlier to make room: it refuses further writes with a retry key
 //! instead.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
@@ -61,7 +63,8 @@ pub(crate) struct Answered {
     index: u64,
     /// The XXH64 of the command, to notice another one with the same retry key.
     command: u64,
-    reply: StoredReply,
+    /// Shared, so that copying a part of the map, or taking a snapshot, copies no results.
+    reply: Arc<StoredReply>,
 }
 
 /// The replies that are kept: those to commands that were carried out.
@@ -135,7 +138,7 @@ impl Answers {
     /// refused.
     pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
         match self.by_key.get(retry_key) {
-            Some(answered) if answered.command == command => Some(answered.reply.clone().into()),
+            Some(answered) if answered.command == command => Some((*answered.reply).clone().into()),
             Some(_) => Some(Reply::RetryKeyReused),
             None if BYTES_MAX < self.bytes => Some(Reply::TooManyAnswers),
             None => None,
@@ -161,7 +164,10 @@ impl Answers {
                 }
             }
         }
-        self.insert(RetryKey::new(retry_key), Answered { index: index.0, command, reply });
+        self.insert(
+            RetryKey::new(retry_key),
+            Answered { index: index.0, command, reply: Arc::new(reply) },
+        );
     }
 
     fn insert(&mut self, key: RetryKey, answered: Answered) {
@@ -213,7 +219,7 @@ impl Answers {
 
 impl Answered {
     fn bytes(&self, key: &RetryKey) -> u64 {
-        let results = match &self.reply {
+        let results = match &*self.reply {
             StoredReply::Transaction(result) => &result.operations[..],
             StoredReply::Granted { .. } | StoredReply::LeasesEnded { .. } => &[],
         };

@@ -15,8 +15,12 @@ use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 
 /// What a change takes in memory besides the bytes of the key and of the value that it replaced:
-/// 152 bytes in the map, and the overhead of the buffer of the old value.
-const CHANGE_BYTES: u64 = 180;
+/// 168 bytes in the map, and the overhead of the buffer of the old value.
+const CHANGE_BYTES: u64 = 196;
+
+/// How many changes one compaction forgets at most, unless a single transaction has more. A node
+/// sends no heartbeats meanwhile.
+const FORGOTTEN_MAX: usize = 100_000;
 
 /// The changes of the revisions from `first` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,6 +78,18 @@ impl History {
         self.changes.append(self.last, change);
     }
 
+    /// Sets the lease in the last change, if that is a put of this key at this revision. So the
+    /// event of a put names the lease that the next operation gives to the key.
+    pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
+        if self.last.revision == revision
+            && let Some(change) = self.changes.get_mut(&self.last)
+            && change.key.as_bytes() == key
+            && let Some(after) = &mut change.after
+        {
+            after.lease = lease;
+        }
+    }
+
     /// All changes from this id on.
     pub fn from(&self, first: EventId) -> impl Iterator<Item = (&EventId, &Change)> {
         self.changes.range(Bound::Included(&first))
@@ -108,12 +124,17 @@ impl History {
         self.changes.iter().enumerate().find(is_kept).map(|(_, (id, _))| id.revision)
     }
 
-    fn compact(&mut self, first: u64) {
+    fn compact(&mut self, mut first: u64) {
+        let mut forgotten = 0;
         while let Some((&id, change)) = self.changes.iter().next()
             && id.revision < first
         {
             self.bytes -= change.bytes();
             self.changes.remove(&id);
+            forgotten += 1;
+            if forgotten == FORGOTTEN_MAX {
+                first = id.revision + 1;
+            }
         }
         self.first = first;
     }
@@ -137,7 +158,7 @@ impl Store {
         (self.history.len() as u64, self.history.bytes())
     }
 
-    /// Forgets the changes before this revision. Older revisions cannot be read any more.
+    /// Forgets the changes before this revision, or the first [`FORGOTTEN_MAX`] of them.
     pub(super) fn compact(&mut self, revision: u64) {
         let revision = revision.min(self.revision);
         if self.history.first < revision {

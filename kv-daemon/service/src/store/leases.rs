@@ -217,11 +217,6 @@ impl Leases {
         self.all.get(self.of_key.get(key)?)
     }
 
-    /// The id of the lease of a key; 0 if it has none, or one without an id.
-    pub fn id_of_key(&self, key: &[u8]) -> u64 {
-        self.of_key(key).map_or(0, |lease| lease.id)
-    }
-
     fn grant(&mut self, lease: Lease) -> u64 {
         self.last_number += 1;
         self.all.insert(self.last_number, lease);
@@ -327,10 +322,14 @@ impl Leases {
 
 impl Store {
     /// Sets how long a key lives. Returns whether the key exists. The lease must exist.
-    pub(super) fn set_expiry(&mut self, key: &[u8], expiry: Expiry) -> bool {
-        if self.map.get(key).is_none() {
-            return false;
-        }
+    /// `revision` is that of the transaction.
+    pub(super) fn set_expiry(&mut self, key: &[u8], expiry: Expiry, revision: u64) -> bool {
+        let Some(stored) = self.map.get_mut(key) else { return false };
+        stored.lease = match expiry {
+            Expiry::WithLease { id } => id,
+            Expiry::Never | Expiry::After { .. } => 0,
+        };
+        self.history.set_last_lease(revision, key, stored.lease);
         self.leases.detach(key);
         let number = match expiry {
             Expiry::Never => return true,

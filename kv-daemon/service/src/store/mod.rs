@@ -8,6 +8,7 @@
 //! `apply` must not use a clock, a limit of this node, or the origin of the command.
 //!
 //! Rules:
+//! - An empty store is at revision 1, because for clients of etcd 0 means "the current revision".
 //! - Each transaction that writes or deletes keys raises the revision by one, and so does the end
 //!   of leases that have keys. A transaction that only sets when keys expire, or deletes a key that
 //!   does not exist, does not.
@@ -25,6 +26,7 @@ mod history;
 pub(crate) mod leases;
 mod ordered_map;
 pub mod ownership;
+pub mod query;
 pub(crate) mod record;
 pub mod shared;
 pub(crate) mod snapshot;
@@ -43,7 +45,7 @@ use crate::request::{LIST_ITEMS_MAX, ListQuery, ListShape, Listed, Record};
 use crate::store::answers::{
     Answers, FORGET, ONCE, ONCE_WITHOUT_VALUES, decode_forget, decode_with_retry_key, fingerprint,
 };
-use crate::store::command::{COMPACT, Command, Reply, decode_compact};
+use crate::store::command::{COMPACT, Command, Reply, TRANSACTION, decode_compact};
 pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
@@ -58,8 +60,11 @@ use crate::store::record::{Key, Stored};
 /// not take too much memory. The first item is included whatever its size.
 pub const LIST_BYTES_MAX: usize = 8 << 20;
 
+/// What an item of a result takes besides its key and value.
+const ITEM_BYTES: usize = 100;
+
 /// The replicated state. A clone is a view that does not change.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
     pub(crate) map: OrderedMap<Key, Stored>,
     pub(crate) revision: u64,
@@ -72,6 +77,20 @@ pub struct Store {
     pub(crate) answers: Answers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
+}
+
+impl Default for Store {
+    fn default() -> Store {
+        Store {
+            map: OrderedMap::default(),
+            revision: 1,
+            bytes: 0,
+            history: History::default(),
+            leases: Leases::default(),
+            answers: Answers::default(),
+            ownership: None,
+        }
+    }
 }
 
 /// How much one slot contains.
@@ -139,9 +158,15 @@ impl LogCommand {
         }
     }
 
-    /// Whether this version knows the kind of a command, which is its first byte.
-    pub fn is_known(command: &[u8]) -> bool {
-        command.first().is_none_or(|kind| (1..=ONCE_WITHOUT_VALUES).contains(kind))
+    /// Whether this version knows the kind of a command, which is its first byte. If it has a retry
+    /// key, the kind of the command inside counts.
+    pub fn is_known(command: &Bytes) -> bool {
+        let inner = match command.first() {
+            Some(&(ONCE | ONCE_WITHOUT_VALUES)) => decode_with_retry_key(command).ok(),
+            _ => None,
+        };
+        let command = inner.as_ref().map_or(command, |(_, inner)| inner);
+        command.first().is_none_or(|kind| (SET_MAP..=TRANSACTION).contains(kind))
     }
 
     /// Encodes [`LogCommand::Checkpoint`].
@@ -393,10 +418,7 @@ fn page<'a>(
     let items_max = query.limit.clamp(1, LIST_ITEMS_MAX) as usize;
     let mut bytes = 0;
     for (key, stored) in records {
-        let record = match query.shape {
-            ListShape::Items => stored.to_record(),
-            ListShape::Keys | ListShape::Count => stored.to_record_without_value(),
-        };
+        let record = stored.to_item(query.shape);
         let is_full =
             listed.items.len() == items_max || LIST_BYTES_MAX < bytes + record.value.len();
         if is_full && let Some((last, _)) = listed.items.last() {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::buffer;
 
-use crate::request::Record;
+use crate::request::{ListShape, Record};
 
 /// The longest key that is stored inline. With its length and the tag of [`Repr`], it takes 24
 /// bytes.
@@ -37,6 +37,7 @@ pub(crate) struct Stored {
     pub create_revision: u64,
     pub mod_revision: u64,
     pub version: u64,
+    pub lease: u64,
 }
 
 impl Key {
@@ -67,12 +68,21 @@ impl Stored {
         Record { value: self.value.clone(), ..self.to_record_without_value() }
     }
 
+    /// The record as an item of a list.
+    pub fn to_item(&self, shape: ListShape) -> Record {
+        match shape {
+            ListShape::Items => self.to_record(),
+            ListShape::Keys | ListShape::Count => self.to_record_without_value(),
+        }
+    }
+
     pub fn to_record_without_value(&self) -> Record {
         Record {
             value: Bytes::new(),
             create_revision: self.create_revision,
             mod_revision: self.mod_revision,
             version: self.version,
+            lease: self.lease,
         }
     }
 }
@@ -128,9 +138,9 @@ mod tests {
 
     /// Every additional word costs 8 MB for a million keys.
     #[test]
-    fn a_record_is_ten_words_in_the_map() {
+    fn a_record_is_eleven_words_in_the_map() {
         assert_eq!(size_of::<Key>(), 24);
-        assert_eq!(size_of::<(Key, Stored)>(), 80);
+        assert_eq!(size_of::<(Key, Stored)>(), 88);
     }
 
     #[test]

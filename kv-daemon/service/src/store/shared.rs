@@ -266,12 +266,22 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
+    use crate::store::answers::{KeepValues, encode_with_retry_key};
 
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
     fn an_entry_of_a_later_version_is_not_skipped() {
         let at = LogPosition::new(Index(7), Term(2));
         SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
+    }
+
+    /// Only the first byte was checked, so such a write was lost without notice.
+    #[test]
+    #[should_panic(expected = "another version of this program wrote entry 7@2")]
+    fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {
+        let put = Bytes::from_static(b"\x01\0\x01\0\x01\x01\x01kv");
+        let once = encode_with_retry_key(&"x".into(), &put, KeepValues::No);
+        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &once);
     }
 
     /// A bug in `apply` must not make all later reads panic too.
@@ -284,6 +294,6 @@ mod tests {
             panic!("a bug in apply");
         }));
         assert!(panicked.is_err() && store.store.is_poisoned());
-        assert_eq!((store.get(b"k"), store.revision()), (Ok((None, 0)), 0));
+        assert_eq!((store.get(b"k"), store.revision()), (Ok((None, 1)), 1));
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | version of the format: 3 |
+//! | 1 | version of the format: 4 |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -24,7 +24,7 @@
 //!
 //! | record | field |
 //! |---|---|
-//! | 8, 8, 8 | create_revision, mod_revision, version |
+//! | 8, 8, 8, 8 | create_revision, mod_revision, version, lease |
 //! | 4 | value length |
 //! | 2, n | key length (1 to 4096), key |
 //! | n | value |
@@ -32,6 +32,7 @@
 //! | change | field |
 //! |---|---|
 //! | 8, 4 | its [`EventId`]: revision and number |
+//! | 8 | the lease after the change; the key can get another one without a change |
 //! | | the record of the key before the change; all its numbers are 0 if the key did not exist |
 //!
 //! The record after a change is not written: it is the one before the next change of the key, or
@@ -65,10 +66,10 @@ use crate::store::leases::{Leases, StoredLeases};
 use crate::store::ordered_map::Builder;
 use crate::store::record::{Key, Stored};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 const HEADER_BYTES: usize = 41;
-const RECORD_HEAD_BYTES: usize = 30;
-const CHANGE_HEAD_BYTES: usize = 12 + RECORD_HEAD_BYTES;
+const RECORD_HEAD_BYTES: usize = 38;
+const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
 /// Larger revisions, versions and numbers of leases are refused, so that incrementing one never
 /// overflows. No store reaches them.
@@ -250,6 +251,7 @@ fn ownership_bytes(store: &Store) -> Vec<u8> {
 fn put_change_head(out: &mut Vec<u8>, id: EventId, change: &Change) {
     out.put_u64_le(id.revision);
     out.put_u32_le(id.number);
+    out.put_u64_le(change.after.as_ref().map_or(0, |after| after.lease));
     put_record_head(out, &change.key, change.before.as_ref());
 }
 
@@ -258,6 +260,7 @@ fn put_record_head(out: &mut Vec<u8>, key: &Key, stored: Option<&Stored>) {
     out.put_u64_le(stored.map_or(0, |it| it.create_revision));
     out.put_u64_le(stored.map_or(0, |it| it.mod_revision));
     out.put_u64_le(stored.map_or(0, |it| it.version));
+    out.put_u64_le(stored.map_or(0, |it| it.lease));
     out.put_u32_le(stored.map_or(0, |it| it.value.len() as u32));
     out.put_u16_le(key.as_bytes().len() as u16);
     out.put_slice(key.as_bytes());
@@ -327,13 +330,19 @@ enum Field {
     Key(Stored, usize),
     Value(Key, Stored),
     ChangeHead,
-    /// The id, the record before the change without its value, and the length of that value.
-    ChangeKey(EventId, Stored, usize),
-    ChangeValue(EventId, Key, Stored),
+    /// With the record before the change without its value, and the length of that value.
+    ChangeKey(ChangeHead, Stored, usize),
+    ChangeValue(ChangeHead, Key, Stored),
     /// Nothing: the snapshot is complete.
     End,
     /// Nothing: a piece was refused, and with it the snapshot.
     Refused,
+}
+
+struct ChangeHead {
+    id: EventId,
+    /// The lease after the change.
+    lease: u64,
 }
 
 impl SnapshotDecoder {
@@ -484,28 +493,32 @@ impl SnapshotDecoder {
             Field::ChangeHead => {
                 let mut fields = &*field;
                 let (revision, number) = (fields.get_u64_le(), fields.get_u32_le());
-                let id = EventId { revision, number };
+                let (id, lease) = (EventId { revision, number }, fields.get_u64_le());
                 let (before, value_length, key_length) = read_record_head(fields);
                 if before.version != 0 {
                     self.check_record(&before, value_length, key_length)?;
                 }
                 let previous = self.changes.last().map(|(id, _)| *id);
-                let numbers = (before.create_revision, before.mod_revision, value_length);
-                let is_consistent = before.version != 0 || numbers == (0, 0, 0);
+                let numbers =
+                    (before.create_revision, before.mod_revision, before.lease, value_length);
+                let is_consistent = before.version != 0 || numbers == (0, 0, 0, 0);
                 let is_in_order = previous.is_none_or(|previous| id < previous)
                     && (self.store.history.first()..=self.store.revision).contains(&revision)
                     && before.mod_revision <= revision;
                 if !is_in_order || !is_consistent || key_length == 0 || KEY_BYTES_MAX < key_length {
                     return Err(malformed(format_args!("an invalid change {id}")));
                 }
-                self.expect(Field::ChangeKey(id, before, value_length), key_length);
+                self.expect(
+                    Field::ChangeKey(ChangeHead { id, lease }, before, value_length),
+                    key_length,
+                );
             }
-            Field::ChangeKey(id, before, value_length) => {
-                self.expect(Field::ChangeValue(id, Key::new(&field), before), value_length);
+            Field::ChangeKey(head, before, value_length) => {
+                self.expect(Field::ChangeValue(head, Key::new(&field), before), value_length);
             }
-            Field::ChangeValue(id, key, mut before) => {
+            Field::ChangeValue(head, key, mut before) => {
                 before.value = value_of(field);
-                self.add_change(id, key, (before.version != 0).then_some(before))?;
+                self.add_change(head, key, (before.version != 0).then_some(before))?;
                 self.expect_change();
             }
             Field::End | Field::Refused => unreachable!("no field is expected any more"),
@@ -540,13 +553,15 @@ impl SnapshotDecoder {
     /// Adds the next older change. The record after it is known from the newer ones.
     fn add_change(
         &mut self,
-        id: EventId,
+        ChangeHead { id, lease }: ChangeHead,
         key: Key,
         before: Option<Stored>,
     ) -> Result<(), Malformed> {
         let newer = self.before_changes.insert(key.clone(), before.clone());
         let after = newer.unwrap_or_else(|| self.store.map.get(&key).cloned());
-        if after.as_ref().is_some_and(|after| after.mod_revision != id.revision) {
+        let after = after.map(|after| Stored { lease, ..after });
+        // A deleted key has no lease.
+        if after.as_ref().map_or(lease != 0, |after| after.mod_revision != id.revision) {
             return Err(malformed(format_args!("change {id} does not lead to the next state")));
         }
         self.changes.push((id, Change { key, after, before }));
@@ -595,6 +610,7 @@ fn read_record_head(mut field: &[u8]) -> (Stored, usize, usize) {
         create_revision: field.get_u64_le(),
         mod_revision: field.get_u64_le(),
         version: field.get_u64_le(),
+        lease: field.get_u64_le(),
     };
     (stored, field.get_u32_le() as usize, usize::from(field.get_u16_le()))
 }

@@ -5,18 +5,16 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::history::Change;
+use super::query::{Query, SortBy};
 use super::record::{Key, Stored, value_to_keep};
-use super::{LIST_BYTES_MAX, Store};
+use super::{ITEM_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
-use crate::request::{ListShape, OperationResult, Record, TransactionResult};
+use crate::request::{EventId, ListShape, Listed, OperationResult, Record, TransactionResult};
 use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
 
 /// How many keys the ranges of a transaction may have together. Deleting that many takes about a
 /// tenth of a second, in which a node sends no heartbeats.
 pub const RANGE_KEYS_MAX: usize = 100_000;
-
-/// What an item of a list takes besides its key and value.
-const ITEM_BYTES: usize = 100;
 
 /// A transaction with more operations is executed on a clone of the store, so that readers do not
 /// wait for it.
@@ -40,6 +38,8 @@ impl Command {
                     }
                     Operation::Delete(Keys::Range(_))
                     | Operation::List(_)
+                    | Operation::Query(_)
+                    | Operation::Rewrite { .. }
                     | Operation::Transaction(_) => false,
                 })
         };
@@ -60,11 +60,11 @@ impl Store {
             return Reply::NoRoomForLeases;
         }
         if command.is_short() {
-            let result = Execution::run(self, command, length);
+            let result = Execution::run(self, None, command, length);
             return Reply::Transaction(result.expect("a short transaction cannot be refused"));
         }
         let mut next = self.clone();
-        match Execution::run(&mut next, command, length) {
+        match Execution::run(&mut next, Some(self), command, length) {
             Ok(result) => {
                 *self = next;
                 Reply::Transaction(result)
@@ -82,11 +82,12 @@ impl Store {
         keys.take_while(|(key, _)| range.ends_after(key.as_bytes()))
     }
 
-    fn put(&mut self, key: &[u8], value: Bytes, revision: u64) -> OperationResult {
+    /// The caller sees to it that `lease` agrees with `self.leases`.
+    fn put(&mut self, key: &[u8], value: Bytes, lease: u64, revision: u64) -> OperationResult {
         self.revision = revision;
         self.bytes += value.len() as u64;
-        self.leases.detach(key);
-        let new = Stored { value, create_revision: revision, mod_revision: revision, version: 1 };
+        let new =
+            Stored { value, create_revision: revision, mod_revision: revision, version: 1, lease };
         let (key, after, before) = match self.map.get_mut(key) {
             Some(stored) => {
                 self.bytes -= stored.value.len() as u64;
@@ -123,6 +124,9 @@ impl Store {
 /// A transaction while it is executed.
 struct Execution<'a> {
     store: &'a mut Store,
+    /// The store before the transaction, for compares. `None` for a short transaction, whose
+    /// compares all come before its first change.
+    before: Option<&'a Store>,
     /// The store's revision after the transaction if it changes something.
     revision: u64,
     /// The length of the encoded command.
@@ -130,20 +134,38 @@ struct Execution<'a> {
     results: Vec<OperationResult>,
     /// The size of the keys and values in `results`.
     result_bytes: usize,
-    /// How many keys of ranges it has visited.
-    range_keys: usize,
+    visits: Visits,
+}
+
+/// How many keys of ranges, and changes of the history, a transaction has visited.
+struct Visits(usize);
+
+impl Visits {
+    /// Counts these too, and checks that they are not too many.
+    fn count(&mut self, visited: impl Iterator) -> Result<(), Refusal> {
+        self.0 += visited.take(RANGE_KEYS_MAX + 1 - self.0).count();
+        if RANGE_KEYS_MAX < self.0 { Err(Refusal::TooManyKeys) } else { Ok(()) }
+    }
 }
 
 impl Execution<'_> {
     fn run(
         store: &mut Store,
+        before: Option<&Store>,
         command: Command,
         length: usize,
     ) -> Result<TransactionResult, Refusal> {
         let revision = store.revision + 1;
         let results = Vec::with_capacity(command.then.len());
-        let mut execution =
-            Execution { store, revision, length, results, result_bytes: 0, range_keys: 0 };
+        let mut execution = Execution {
+            store,
+            before,
+            revision,
+            length,
+            results,
+            result_bytes: 0,
+            visits: Visits(0),
+        };
         let succeeded = execution.transaction(command)?;
         let Execution { store, results: operations, .. } = execution;
         Ok(TransactionResult { succeeded, revision: store.revision, operations })
@@ -169,13 +191,24 @@ impl Execution<'_> {
         let result = match operation {
             Operation::Put { key, value } => {
                 let value = value_to_keep(value, self.length);
-                self.store.put(&key, value, self.revision)
+                self.store.leases.detach(&key);
+                self.store.put(&key, value, 0, self.revision)
+            }
+            Operation::Rewrite { key, value } => {
+                let old = self.store.map.get(key.as_ref()).ok_or(Refusal::NoKey)?;
+                let value =
+                    value.map_or_else(|| old.value.clone(), |it| value_to_keep(it, self.length));
+                self.store.put(&key, value, old.lease, self.revision)
+            }
+            Operation::Query(query) => {
+                self.count_query(&query)?;
+                self.listed(self.store.query(&query, LIST_BYTES_MAX)?)?
             }
             Operation::Delete(Keys::One(key)) => {
                 OperationResult::Deleted { deleted: self.store.delete(&key, self.revision) }
             }
             Operation::Delete(Keys::Range(range)) => {
-                self.count_keys(&range)?;
+                self.visits.count(self.store.range(&range))?;
                 let keys: Vec<Key> = self.store.range(&range).map(|(key, _)| key.clone()).collect();
                 let delete = |key: &Key| self.store.delete(key.as_bytes(), self.revision);
                 OperationResult::Deleted { deleted: keys.iter().map(delete).sum() }
@@ -187,17 +220,13 @@ impl Execution<'_> {
             }
             Operation::List(query) => {
                 if query.shape == ListShape::Count {
-                    self.count_keys(&query.range)?;
+                    self.visits.count(self.store.range(&query.range))?;
                 }
-                let listed = self.store.list(&query);
-                let length =
-                    |(key, record): &(Bytes, Record)| ITEM_BYTES + key.len() + record.value.len();
-                self.count_bytes(listed.items.iter().map(length).sum())?;
-                OperationResult::Listed(Box::new(listed))
+                self.listed(self.store.list(&query))?
             }
-            Operation::Expire { key, expiry } => {
-                OperationResult::Expires { found: self.store.set_expiry(&key, expiry) }
-            }
+            Operation::Expire { key, expiry } => OperationResult::Expires {
+                found: self.store.set_expiry(&key, expiry, self.revision),
+            },
             Operation::Transaction(inner) => {
                 let at = self.results.len();
                 self.results.push(OperationResult::Transaction { succeeded: false, results: 0 });
@@ -211,35 +240,45 @@ impl Execution<'_> {
         Ok(())
     }
 
-    fn holds(&mut self, compare: &Compare) -> Result<bool, Refusal> {
-        let (test, leases) = (&compare.test, &self.store.leases);
-        let range = match &compare.keys {
-            Keys::One(key) => {
-                let stored = self.store.map.get(key.as_ref());
-                return Ok(test.holds(stored, || leases.id_of_key(key)));
-            }
-            Keys::Range(range) => range,
-        };
-        self.count_keys(range)?;
-        let leases = &self.store.leases;
-        let mut keys = self.store.range(range).peekable();
-        if keys.peek().is_none() {
-            return Ok(test.holds(None, || 0));
-        }
-        let mut holds = |(key, stored): (&Key, _)| {
-            test.holds(Some(stored), || leases.id_of_key(key.as_bytes()))
-        };
-        Ok(keys.all(&mut holds))
+    fn listed(&mut self, listed: Listed) -> Result<OperationResult, Refusal> {
+        let length = |(key, record): &(Bytes, Record)| ITEM_BYTES + key.len() + record.value.len();
+        self.count_bytes(listed.items.iter().map(length).sum())?;
+        Ok(OperationResult::Listed(Box::new(listed)))
     }
 
-    /// Checks that the keys of this range are not too many.
-    fn count_keys(&mut self, range: &KeyRange) -> Result<(), Refusal> {
-        let left = RANGE_KEYS_MAX - self.range_keys;
-        let count = self.store.range(range).take(left + 1).count();
-        if left < count {
-            return Err(Refusal::TooManyKeys);
+    fn holds(&mut self, Compare { keys, test }: &Compare) -> Result<bool, Refusal> {
+        let store = self.before.unwrap_or(self.store);
+        let range = match keys {
+            Keys::One(key) => return Ok(test.holds(store.map.get(key.as_ref()))),
+            Keys::Range(range) => range,
+        };
+        self.visits.count(store.range(range))?;
+        let mut keys = store.range(range).peekable();
+        if keys.peek().is_none() {
+            return Ok(test.holds(None));
         }
-        self.range_keys += count;
+        Ok(keys.all(|(_, stored)| test.holds(Some(stored))))
+    }
+
+    /// Checks that a query does not take too long.
+    fn count_query(&mut self, query: &Query) -> Result<(), Refusal> {
+        let current = self.revision - 1;
+        if let Some(revision) = query.revision {
+            // The revision of this transaction is not complete yet.
+            if current < revision {
+                return Err(Refusal::FutureRevision { current });
+            }
+            if self.store.oldest_revision() <= revision {
+                let later = EventId { revision: revision + 1, number: 0 };
+                self.visits.count(self.store.history.from(later))?;
+            }
+        }
+        self.visits.count(self.store.range(&query.range))?;
+        if query.sort_by == SortBy::Value {
+            // Comparing a KiB of values takes about as long as visiting a key.
+            let values = self.store.range(&query.range).map(|(_, stored)| stored.value.len());
+            self.visits.count(0..values.sum::<usize>() >> 10)?;
+        }
         Ok(())
     }
 
@@ -255,9 +294,8 @@ impl Execution<'_> {
 }
 
 impl Test {
-    /// Whether the test holds for a key. `stored` is `None` if the key does not exist. `lease`
-    /// finds the id of its lease, or 0.
-    fn holds(&self, stored: Option<&Stored>, lease: impl FnOnce() -> u64) -> bool {
+    /// Whether the test holds for this record; `None` if the key does not exist.
+    fn holds(&self, stored: Option<&Stored>) -> bool {
         let modified = stored.map(|stored| stored.mod_revision);
         match self {
             Test::Number(field, relation, wanted) => {
@@ -265,7 +303,7 @@ impl Test {
                     Field::Version => stored.version,
                     Field::CreateRevision => stored.create_revision,
                     Field::ModRevision => stored.mod_revision,
-                    Field::Lease => lease(),
+                    Field::Lease => stored.lease,
                 });
                 relation.holds(number.cmp(wanted))
             }

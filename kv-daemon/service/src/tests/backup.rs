@@ -21,8 +21,9 @@ fn a_backup_has_the_whole_store() {
     let file = backup_of(&store);
     let (info, restored) = restore(&file[..]).unwrap();
     assert_eq!(restored.view(), store.without_history());
-    assert_eq!((info.revision, info.keys, info.last().index), (3000, 3000, Index(9)));
+    assert_eq!((info.revision, info.keys, info.last().index), (3001, 3000, Index(9)));
     assert_eq!(verify(&file[..]), Ok(info));
+    assert_eq!(file.len() % 512, 32, "etcdctl keeps no other file");
 }
 
 #[test]

@@ -117,7 +117,8 @@ fn a_leader_proposes_and_answers_with_what_was_applied() {
     };
     check(&request, put_reply(), Ok(put_answer()));
 
-    let record = Record { value: bytes("v"), create_revision: 1, mod_revision: 3, version: 2 };
+    let record =
+        Record { value: bytes("v"), create_revision: 1, mod_revision: 3, version: 2, lease: 0 };
     let failed = failed_compare(9, vec![OperationResult::Got(Some(record))]);
     let answer = Answer::ConditionFailed { current: Some(3), revision: 9 };
     check(&request, failed, Ok(answer));
@@ -456,7 +457,7 @@ fn a_read_is_answered_from_the_store_of_this_node() {
     let mut store = SharedStore::new();
     store.apply(LogPosition::new(Index(1), Term(1)), &encoded(&put("k", "v")));
     let record = match call(stale(None)).read(ms(0), &store) {
-        Some(Ok(Answer::Got { record: Some(record), revision: 1 })) => record,
+        Some(Ok(Answer::Got { record: Some(record), revision: 2 })) => record,
         other => panic!("{other:?}"),
     };
     assert_eq!(record.value, bytes("v"));
@@ -579,11 +580,9 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let twice = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
     let lies = Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
     let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
-    for (request, why) in [
-        (twice.into_request(), "at most once"),
-        (lies, "whether it only reads"),
-        (garbage, "version"),
-    ] {
+    let step = call(twice.into_request()).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
+    assert_eq!(step, failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
+    for (request, why) in [(lies, "whether it only reads"), (garbage, "version")] {
         let step = call(request).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: found }, .. })) = step else {
             panic!("{step:?}")

@@ -18,7 +18,7 @@ fn requests_have_these_bytes() {
     let parts =
         encode_request(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![7]))));
     let expected = [
-        &b"\x03\x01\0\0\0"[..],                                // version 3, put
+        &b"\x04\x01\0\0\0"[..],                                // version 4, put
         b"\x03\0\0\0\0\0\0\0key",                              // the key
         b"\0\0\0\0\0\0\0\0",                                   // the value follows the head
         b"\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", // if_match: revision 7
@@ -26,7 +26,7 @@ fn requests_have_these_bytes() {
         b"\x01\0\0\0\0\0\0\0\x05\0\0\0",                       // one value of 5 bytes
     ];
     assert_eq!((&parts.head[..], &parts.values[..]), (&expected.concat()[..], &b"value"[..]));
-    let expected = b"\x03\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
+    let expected = b"\x04\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
     assert_eq!(&encode_request(&delete("k")).to_bytes()[..], expected);
 }
 
@@ -34,15 +34,16 @@ fn requests_have_these_bytes() {
 fn results_have_these_bytes() {
     let put = Ok(Answer::Put { revision: 9, created: true, version: 1 });
     let expected = [
-        &b"\x03\0\0\0\0\x01\0\0\0"[..],              // version 3, success, put
+        &b"\x04\0\0\0\0\x01\0\0\0"[..],              // version 4, success, put
         b"\x09\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0", // revision 9, created, version 1
         b"\0\0\0\0\0\0\0\0",                         // no values
     ];
     assert_eq!(encode_result(&put).to_bytes(), expected.concat());
     let failed = Err(Failure { reason: Reason::LeaderLost, outcome: Some(Outcome::Unknown) });
-    let expected = b"\x03\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
+    let expected = b"\x04\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
     assert_eq!(&encode_result(&failed).to_bytes()[..], expected);
-    let record = Record { value: bytes("v"), create_revision: 1, mod_revision: 2, version: 3 };
+    let record =
+        Record { value: bytes("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
     let items = vec![(bytes("a"), record.clone()), (bytes("b"), record)];
     let listed = Listed { items, count: 2, revision: 4, ..Listed::default() };
     let parts = encode_result(&Ok(Answer::Listed(listed)));
@@ -75,7 +76,7 @@ fn invalid_requests_are_refused() {
     let put = encode_request(&put("k", "value")).to_bytes();
     let cases = [
         (Bytes::new(), "no bytes"),
-        (with(0, 1), "version 1, expected 3"),
+        (with(0, 1), "version 1, expected 4"),
         (with(1, 9), "invalid request: "),
         (with(14, 2), "invalid request: "),
         (with(16, 1), "invalid request: "),
@@ -100,7 +101,8 @@ fn invalid_requests_are_refused() {
 
 #[test]
 fn a_result_with_too_many_items_is_refused() {
-    let record = Record { value: Bytes::new(), create_revision: 1, mod_revision: 1, version: 1 };
+    let record =
+        Record { value: Bytes::new(), create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
     let decoded = |count: usize| {
         let items = vec![(bytes("k"), record.clone()); count];
         let listed = Listed { items, count: count as u64, revision: 1, ..Listed::default() };
@@ -172,8 +174,9 @@ fn any_request() -> impl Strategy<Value = Request> {
 }
 
 fn any_record() -> impl Strategy<Value = Record> {
-    (any_bytes(0..9), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(
-        |(value, create_revision, mod_revision, version)| Record {
+    (any_bytes(0..9), any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(
+        |(value, create_revision, mod_revision, version, lease)| Record {
+            lease,
             value,
             create_revision,
             mod_revision,

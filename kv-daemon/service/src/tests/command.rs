@@ -9,17 +9,17 @@ use crate::store::{LogCommand, Store};
 #[test]
 fn commands_have_these_bytes() {
     let plain = encoded(&put("key", "value"));
-    assert_eq!(&plain[..], b"\x01\0\x01\0\x01\x05\x03keyvalue");
+    assert_eq!(&plain[..], b"\x0a\0\x01\0\x01\x05\x03keyvalue");
 
     let deleted = encoded(&delete("key"));
-    assert_eq!(&deleted[..], b"\x01\0\x01\0\x02\x03key");
+    assert_eq!(&deleted[..], b"\x0a\0\x01\0\x02\x03key");
 
     // If the condition does not hold, the key is read.
     let swap = encoded(&put_if("k", "v", if_match(RevisionMatch::Revisions(vec![300, 3]))));
-    assert_eq!(&swap[..], b"\x01\x01\x01\x01\x05\x01k\x02\xac\x02\x03\x01\x01\x01kv\x03\x01k");
+    assert_eq!(&swap[..], b"\x0a\x01\x01\x01\x05\x01k\x02\xac\x02\x03\x01\x01\x01kv\x03\x01k");
 
     let create = encoded(&put_if("k", "", if_none_match(RevisionMatch::Any)));
-    assert_eq!(&create[..], b"\x01\x01\x01\x01\x01\x01k\x01\0\x01\0\x01k\x03\x01k");
+    assert_eq!(&create[..], b"\x0a\x01\x01\x01\x01\x01k\x01\0\x01\0\x01k\x03\x01k");
 
     let range = KeyRange::with_prefix(b"a");
     let query = ListQuery {
@@ -38,7 +38,7 @@ fn commands_have_these_bytes() {
         otherwise: vec![Operation::List(Box::new(query))],
     };
     let expected = [
-        &b"\x01\x02\x01\x01"[..],
+        &b"\x0a\x02\x01\x01"[..],
         b"\x06\0\x01a\x01b\0",  // the range from a to b, no revisions
         b"\x04\x01b\x04\x02xy", // the value of b is less than xy
         b"\x05\0\0\0",          // an empty transaction
@@ -59,30 +59,30 @@ fn a_decoded_value_is_a_slice_of_the_command() {
 
 #[test]
 fn an_invalid_command_is_refused_with_its_position_and_changes_nothing() {
-    let long_key = [&b"\x01\0\x01\0\x03\x81\x20"[..], &[b'k'; 4097]].concat();
-    let nested = [&b"\x01"[..], &b"\0\x01\0\x05".repeat(DEPTH_MAX), b"\0\0\0"].concat();
+    let long_key = [&b"\x0a\0\x01\0\x03\x81\x20"[..], &[b'k'; 4097]].concat();
+    let nested = [&b"\x0a"[..], &b"\0\x01\0\x05".repeat(DEPTH_MAX), b"\0\0\0"].concat();
     let cases: &[(&[u8], &str)] = &[
         (b"", "command at byte 0: version needs 1 bytes, 0 remain"),
-        (b"\x63\0\0\0", "command at byte 0: version 99, only 1 is known"),
+        (b"\x63\0\0\0", "command at byte 0: version 99, only 10 is known"),
         (b"\x04\0\0", "compaction: 1 unexpected bytes after byte 2"),
-        (b"\x01\0\0", "command at byte 3: number of operations needs 1 bytes, 0 remain"),
-        (b"\x01\0\x80\0\0", "command at byte 2: number of operations is not a valid integer"),
+        (b"\x0a\0\0", "command at byte 3: number of operations needs 1 bytes, 0 remain"),
+        (b"\x0a\0\x80\0\0", "command at byte 2: number of operations is not a valid integer"),
         (
-            b"\x01\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0",
+            b"\x0a\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0",
             "command at byte 13: operation needs 1 bytes, 0 remain",
         ),
-        (b"\x01\0\0\0\x07", "command: 1 unexpected bytes after byte 4"),
-        (b"\x01\0\x01\0\x09", "command at byte 4: operation 9, 1 to 8 are known"),
-        (b"\x01\0\x01\0\x03\0", "command at byte 6: key of 0 bytes, 1 to 4096 are allowed"),
+        (b"\x0a\0\0\0\x07", "command: 1 unexpected bytes after byte 4"),
+        (b"\x0a\0\x01\0\x0c", "command at byte 4: operation 12, 1 to 11 are known"),
+        (b"\x0a\0\x01\0\x03\0", "command at byte 6: key of 0 bytes, 1 to 4096 are allowed"),
         (&long_key, "command at byte 5: key of 4097 bytes, 1 to 4096 are allowed"),
         (
-            b"\x01\0\x01\0\x01\xff\xff\xff\xff\x0f\x01kv",
+            b"\x0a\0\x01\0\x01\xff\xff\xff\xff\x0f\x01kv",
             "command at byte 12: value needs 4294967295 bytes, 1 remain",
         ),
-        (b"\x01\x01\0\0\x08\x01k", "command at byte 4: test 8, 1 to 7 are known"),
-        (b"\x01\x01\0\0\x01\x01k\x05\0", "command at byte 7: relation 5, 1 to 4 are known"),
-        (b"\x01\0\x01\0\x04\x06\x01\0\0\0\0", "command at byte 5: kind of list 6"),
-        (b"\x01\0\x01\0\x04\0\x01\0\x01k", "command at byte 9: a list of a single key"),
+        (b"\x0a\x01\0\0\x08\x01k", "command at byte 4: test 8, 1 to 7 are known"),
+        (b"\x0a\x01\0\0\x01\x01k\x05\0", "command at byte 7: relation 5, 1 to 4 are known"),
+        (b"\x0a\0\x01\0\x04\x06\x01\0\0\0\0", "command at byte 5: kind of list 6"),
+        (b"\x0a\0\x01\0\x04\0\x01\0\x01k", "command at byte 9: a list of a single key"),
         (&nested, "command at byte 32: more than 8 levels"),
     ];
     for (bytes, why) in cases {
@@ -93,7 +93,7 @@ fn an_invalid_command_is_refused_with_its_position_and_changes_nothing() {
             panic!("{bytes:?} was executed");
         };
         assert_eq!(malformed.0, *why);
-        assert_eq!((store.revision(), store.key_count()), (1, 1));
+        assert_eq!((store.revision(), store.key_count()), (2, 1));
     }
 }
 

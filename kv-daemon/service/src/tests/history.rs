@@ -51,45 +51,45 @@ fn a_change_has_the_records_before_and_after_it() {
         (event.id, version(&event.previous), version(&event.record))
     };
     let expected =
-        [(id(1, 0), None, Some(1)), (id(3, 0), Some(1), Some(2)), (id(4, 0), Some(2), None)];
+        [(id(2, 0), None, Some(1)), (id(4, 0), Some(1), Some(2)), (id(5, 0), Some(2), None)];
     assert_eq!(events.iter().map(versions).collect::<Vec<_>>(), expected);
-    assert_eq!(next, id(5, 0));
+    assert_eq!(next, id(6, 0));
 }
 
 #[test]
 fn a_compacted_history_refuses_what_it_has_forgotten() {
     let mut store = Store::default();
     (1..=9).for_each(|n| drop(store.apply(&encoded(&put("a", &n.to_string())))));
-    compact(&mut store, 4);
+    compact(&mut store, 5);
     let changes = |store: &Store, from| store.changes(&KeyRange::default(), from, 100, 100);
-    assert_eq!(changes(&store, id(3, 0)), Err(Compacted { oldest: 4 }));
-    assert_eq!(changes(&store, id(4, 0)).unwrap().0.len(), 6, "the revision itself is kept");
-    assert_eq!(store.get_at(b"a", 3), Err(Compacted { oldest: 4 }));
-    assert_eq!(store.get_at(b"a", 4).unwrap().unwrap().value, "4");
+    assert_eq!(changes(&store, id(4, 0)), Err(Compacted { oldest: 5 }));
+    assert_eq!(changes(&store, id(5, 0)).unwrap().0.len(), 6, "the revision itself is kept");
+    assert_eq!(store.get_at(b"a", 4), Err(Compacted { oldest: 5 }));
+    assert_eq!(store.get_at(b"a", 5).unwrap().unwrap().value, "4");
     compact(&mut store, 2);
-    assert_eq!(store.oldest_revision(), 4, "what is forgotten stays so");
+    assert_eq!(store.oldest_revision(), 5, "what is forgotten stays so");
     compact(&mut store, 100);
-    assert_eq!((store.oldest_revision(), changes(&store, id(9, 0)).unwrap().0.len()), (9, 1));
+    assert_eq!((store.oldest_revision(), changes(&store, id(10, 0)).unwrap().0.len()), (10, 1));
     let raised = store.with_revisions_raised(100);
     assert_eq!(
         (raised.get(b"a").unwrap().unwrap().mod_revision, raised.oldest_revision()),
-        (109, 110)
+        (110, 111)
     );
-    assert_eq!(changes(&raised, id(109, 0)), Err(Compacted { oldest: 110 }));
-    assert_eq!(changes(&raised, id(110, 0)).unwrap().0, []);
+    assert_eq!(changes(&raised, id(110, 0)), Err(Compacted { oldest: 111 }));
+    assert_eq!(changes(&raised, id(111, 0)).unwrap().0, []);
 }
 
 #[test]
 fn a_watch_waits_on_a_node_that_lags_behind() {
     let mut store = SharedStore::new();
-    let mut watch = Watch::from(KeyRange::default(), id(3, 0));
+    let mut watch = Watch::from(KeyRange::default(), id(4, 0));
     for n in 1..=2 {
         store.apply(at(n), &encoded(&put("a", "old")));
-        assert_eq!((watch.read(&store), watch.next()), (Ok(vec![]), id(3, 0)));
+        assert_eq!((watch.read(&store), watch.next()), (Ok(vec![]), id(4, 0)));
     }
     store.apply(at(3), &encoded(&put("a", "new")));
-    assert_eq!(watch.read(&store).unwrap()[0].id, id(3, 0));
-    assert_eq!(watch.next(), id(4, 0));
+    assert_eq!(watch.read(&store).unwrap()[0].id, id(4, 0));
+    assert_eq!(watch.next(), id(5, 0));
 }
 
 /// The leader keeps the history within its limit, in steps, and never gets stuck at a large
@@ -124,7 +124,7 @@ fn the_leader_compacts_a_history_that_is_too_large() {
         steps += 1;
         assert!(steps < 9, "it has to end");
     }
-    assert_eq!(store.view().oldest_revision(), 4);
+    assert_eq!(store.view().oldest_revision(), 5);
     assert!(due(&store, 1).is_empty(), "the last change is kept");
 }
 
@@ -139,7 +139,7 @@ proptest! {
         compact_to in 0..40u64,
     ) {
         let (mut store, mut model) = (SharedStore::new(), Model::default());
-        let mut past = BTreeMap::from([(0, model.clone())]);
+        let mut past = BTreeMap::from([(1, model.clone())]);
         for (n, command) in commands.iter().enumerate() {
             store.apply(at(n + 1), &command.encode());
             model.apply(command);
@@ -183,7 +183,7 @@ fn a_compaction_forgets_no_more_than_it_has_to() {
     }
     let (changes, bytes) = store.view().history_size();
     let revision = store.compaction_due(bytes - 1, 10_000).unwrap();
-    assert!((1..100).contains(&revision), "{revision} of {changes} changes");
+    assert!((2..101).contains(&revision), "{revision} of {changes} changes");
     assert_eq!(store.compaction_due(bytes, 10_000), None);
-    assert_eq!(store.compaction_due(0, 10), Some(11), "at most ten at a time");
+    assert_eq!(store.compaction_due(0, 10), Some(12), "at most ten at a time");
 }

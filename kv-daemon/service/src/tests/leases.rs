@@ -70,7 +70,7 @@ fn the_end_of_a_lease_deletes_its_keys_in_one_step() {
     let refused = node.put("e", Expiry::WithLease { id: 8 });
     assert!(matches!(refused, Reply::Refused(_)), "{refused:?}");
     let revoke = LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode();
-    assert_eq!(node.apply(1, &revoke), Reply::LeasesEnded { deleted: 2, revision: 7 });
+    assert_eq!(node.apply(1, &revoke), Reply::LeasesEnded { deleted: 2, revision: 8 });
     assert_eq!((node.keys().as_str(), node.apply(1, &revoke)), ("c", Reply::NoLease { id: 7 }));
 }
 

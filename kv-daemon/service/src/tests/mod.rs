@@ -11,6 +11,7 @@ mod history;
 mod leases;
 mod model;
 mod ownership;
+mod query;
 mod quota;
 mod retries;
 mod snapshot;

@@ -10,7 +10,7 @@ use crate::request::{
 };
 use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Model {
     pub records: BTreeMap<Bytes, Record>,
     pub revision: u64,
@@ -20,13 +20,24 @@ pub(crate) struct Model {
     pub lease_of: BTreeMap<Bytes, u64>,
 }
 
+impl Default for Model {
+    fn default() -> Model {
+        Model {
+            records: BTreeMap::new(),
+            revision: 1,
+            leases: BTreeSet::new(),
+            lease_of: BTreeMap::new(),
+        }
+    }
+}
+
 impl Model {
     pub fn apply(&mut self, command: &Command) -> Reply {
         if let Some(id) = command.leases().into_iter().find(|id| !self.leases.contains(id)) {
             return Reply::Refused(Refusal::NoLease { id });
         }
         let (revision, mut operations) = (self.revision + 1, Vec::new());
-        let succeeded = self.execute(command, revision, &mut operations);
+        let succeeded = self.execute(&self.clone(), command, revision, &mut operations);
         let revision = self.revision;
         Reply::Transaction(TransactionResult { succeeded, revision, operations })
     }
@@ -34,11 +45,12 @@ impl Model {
     /// Returns whether all compares held.
     fn execute(
         &mut self,
+        before: &Model,
         command: &Command,
         revision: u64,
         results: &mut Vec<OperationResult>,
     ) -> bool {
-        let succeeded = command.compares.iter().all(|compare| self.holds(compare));
+        let succeeded = command.compares.iter().all(|compare| before.holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
                 Operation::Put { key, value } => self.put(key, value, revision),
@@ -65,11 +77,17 @@ impl Model {
                         }
                         _ => {}
                     }
+                    if let Some(record) = self.records.get_mut(key) {
+                        record.lease = self.lease_of.get(key).copied().unwrap_or(0);
+                    }
                     OperationResult::Expires { found }
+                }
+                Operation::Query(_) | Operation::Rewrite { .. } => {
+                    unreachable!("they have tests of their own in `query`")
                 }
                 Operation::Transaction(inner) => {
                     let mut inside = Vec::new();
-                    let succeeded = self.execute(inner, revision, &mut inside);
+                    let succeeded = self.execute(before, inner, revision, &mut inside);
                     let count = inside.len() as u32;
                     results.push(OperationResult::Transaction { succeeded, results: count });
                     results.extend(inside);
@@ -90,6 +108,7 @@ impl Model {
             create_revision: old.map_or(revision, |old| old.create_revision),
             mod_revision: revision,
             version: old.map_or(1, |old| old.version + 1),
+            lease: 0,
         };
         let (created, version) = (old.is_none(), record.version);
         self.records.insert(key.clone(), record);

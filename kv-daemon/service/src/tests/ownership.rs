@@ -115,7 +115,7 @@ fn a_refused_map_leaves_the_old_one_in_use() {
     let mut alone = Store::default();
     let refused = alone.apply(&set_map("c", &first));
     assert!(matches!(&refused, Reply::MapRefused(why) if why.to_string().contains("not a member")));
-    assert_eq!((alone.revision(), alone.ownership()), (0, None));
+    assert_eq!((alone.revision(), alone.ownership()), (1, None));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn keys_of_other_clusters_are_neither_read_nor_written() {
     assert_eq!(store.apply(&tx(&[], &[b], &[c])), apart(&[("b", &[&of_b]), ("c", &[&of_c])]));
     assert_eq!(store, before, "nothing was changed");
     let done = vec![OperationResult::Put { created: true, version: 1 }];
-    assert_eq!(store.apply(&tx(&[a], &[a], &[])), succeeded(1, done));
+    assert_eq!(store.apply(&tx(&[a], &[a], &[])), succeeded(2, done));
 }
 
 #[test]

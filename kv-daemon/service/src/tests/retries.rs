@@ -36,12 +36,12 @@ fn apply(store: &mut SharedStore, index: u64, command: &Bytes) -> Reply {
 fn a_repeated_write_is_carried_out_once() {
     let mut store = SharedStore::new();
     let first = encoded(&once(put_if("a", "1", if_none_match(RevisionMatch::Any)), "x"));
-    let done = succeeded(1, vec![OperationResult::Put { created: true, version: 1 }]);
+    let done = succeeded(2, vec![OperationResult::Put { created: true, version: 1 }]);
     assert_eq!(apply(&mut store, 1, &first), done);
     apply(&mut store, 2, &encoded(&delete("a")));
     // The answer is the same, although the condition holds again.
     assert_eq!(apply(&mut store, 3, &first), done);
-    assert_eq!((store.revision(), store.view().key_count()), (2, 0));
+    assert_eq!((store.revision(), store.view().key_count()), (3, 0));
     let other = encoded(&once(put("a", "2"), "x"));
     assert_eq!(apply(&mut store, 4, &other), Reply::RetryKeyReused);
 

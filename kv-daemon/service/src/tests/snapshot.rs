@@ -40,16 +40,19 @@ fn contains(store: &SharedStore, key: &[u8]) -> bool {
 #[test]
 fn a_snapshot_has_these_bytes() {
     let store = store_of(&[put("b", "xy"), put("a", ""), put("b", "z")]);
-    // Revision 3, two records, a history from revision 0 on with three changes, and nothing else.
-    let header = b"\x03\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
+    // Revision 4, two records, a history from revision 0 on with three changes, and nothing else.
+    let header = b"\x04\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
         \0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
-    let a = b"\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x01\0a";
-    let b = b"\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\x01\0bz";
+    let a = b"\x03\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\
+        \0\0\0\0\0\0\0\0\0\0\0\0\x01\0a";
+    let b = b"\x02\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
+        \0\0\0\0\0\0\0\0\x01\0\0\0\x01\0bz";
     // The newest change comes first, with the record before it.
-    let third = b"\x03\0\0\0\0\0\0\0\0\0\0\0\
-        \x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x01\0bxy";
-    let created = |revision: u8, key: &[u8]| [&[revision], &[0; 39][..], b"\x01\0", key].concat();
-    let whole = [&header[..], a, b, third, &created(2, b"a"), &created(1, b"b")].concat();
+    let third = b"\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\
+        \x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\
+        \0\0\0\0\0\0\0\0\x02\0\0\0\x01\0bxy";
+    let created = |revision: u8, key: &[u8]| [&[revision], &[0; 55][..], b"\x01\0", key].concat();
+    let whole = [&header[..], a, b, third, &created(3, b"a"), &created(2, b"b")].concat();
     assert_eq!(store.view().digest(), XxHash64::oneshot(0, &whole));
     assert_eq!(pieces(store.snapshot()), [whole]);
 }
@@ -60,7 +63,7 @@ fn an_empty_store_can_be_restored() {
     let empty = pieces(SharedStore::new().snapshot());
     assert_eq!(empty.len(), 1);
     restore(&mut other, &empty).unwrap();
-    assert_eq!((other.view().key_count(), other.revision(), other.view().bytes()), (0, 0, 0));
+    assert_eq!((other.view().key_count(), other.revision(), other.view().bytes()), (0, 1, 0));
 }
 
 /// Values of about the size of a piece or more are split, and no piece is too large.
@@ -68,7 +71,7 @@ fn an_empty_store_can_be_restored() {
 fn large_values_are_split_into_pieces_and_joined_again() {
     let sizes = [
         1,
-        PIECE_BYTES - 48 - 31,
+        PIECE_BYTES - 56 - 39,
         PIECE_BYTES - 1,
         PIECE_BYTES,
         PIECE_BYTES + 1,
@@ -117,7 +120,7 @@ fn readers_see_the_old_store_until_the_snapshot_is_complete() {
     assert!(contains(&reader, b"old") && !contains(&reader, b"new"));
     store.restore(Restore::End).unwrap();
     assert!(!contains(&reader, b"old") && contains(&reader, b"new"));
-    assert_eq!(reader.revision(), 1);
+    assert_eq!(reader.revision(), 2);
 }
 
 #[test]
@@ -133,15 +136,16 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
         vec![Bytes::from(bytes)]
     };
     let with = |at, byte| changed(&good, at, byte);
+    let deleted = pieces(store_of(&[put("a", ""), delete("a")]).snapshot()).remove(0);
     let too_large = Bytes::from(vec![1; PIECE_BYTES_MAX + 1]);
-    let (first, second) = (41, 41 + 30 + 3);
-    let change = second + 30 + 2;
+    let (first, second) = (41, 41 + 38 + 3);
+    let change = second + 38 + 2;
     let with_change = |at, byte| changed(&with_history, change + at, byte);
     let cases: Vec<(&str, Vec<Bytes>, &str)> = vec![
         ("nothing", vec![], "it ends after 0 of 0 records"),
         ("an empty piece", vec![Bytes::new()], "a piece of 0 bytes"),
         ("a piece too large", vec![too_large], "a piece of 1048577 bytes"),
-        ("another version", with(0, 2), "version 2, only 3 is known"),
+        ("another version", with(0, 3), "version 3, only 4 is known"),
         ("an impossible revision", with(8, 0xff), "a store at revision 18374686479671623"),
         ("an impossible version", with(first + 23, 0xff), "written 18374686479671623681 times"),
         ("invalid ownership", with(33, 2), "invalid ownership: "),
@@ -150,25 +154,27 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
         ("one record too few", with(9, 3), "it ends after 2 of 3 records"),
         ("one record too many", with(9, 1), "bytes after the end"),
         ("the same piece twice", vec![good.clone(); 2], "bytes after the end"),
-        ("a key out of order", with(second + 30, b'a'), "key \"a\" is out of order"),
-        ("an empty key", with(first + 28, 0), "key of 0, value of 2 bytes"),
-        ("a long key", with(first + 29, 0x11), "key of 4353, value of 2 bytes"),
-        ("a huge value", with(first + 27, 0xff), "key of 1, value of 4278190082 bytes"),
+        ("a key out of order", with(second + 38, b'a'), "key \"a\" is out of order"),
+        ("an empty key", with(first + 36, 0), "key of 0, value of 2 bytes"),
+        ("a long key", with(first + 37, 0x11), "key of 4353, value of 2 bytes"),
+        ("a huge value", with(first + 35, 0xff), "key of 1, value of 4278190082 bytes"),
         ("never created", with(first, 0), "a record created at 0"),
-        ("created after its change", with(first, 2), "created at 2, changed at 1"),
+        ("created after its change", with(first, 3), "created at 3, changed at 2"),
         (
             "changed in the future",
             with(first + 8, 9),
-            "changed at 9, written 1 times in a store at 3",
+            "changed at 9, written 1 times in a store at 4",
         ),
         ("never written", with(first + 16, 0), "written 0 times"),
         ("one change too few", changed(&with_history, 25, 3), "it ends after 2 of 3 changes"),
         ("a change in the future", with_change(0, 9), "an invalid change 9.0"),
-        ("a change too old", changed(&with_history, 17, 2), "an invalid change 1.0"),
-        ("a change of no key", with_change(40, 0), "an invalid change 2.0"),
-        ("changes out of order", with_change(42 + 1, 2), "an invalid change 2.0"),
-        ("a value without a record", with_change(36, 1), "an invalid change 2.0"),
-        ("a change of another record", with_change(42, b'a'), "change 2.0 does not lead"),
+        ("a change too old", changed(&with_history, 17, 3), "an invalid change 2.0"),
+        ("a change of no key", with_change(56, 0), "an invalid change 3.0"),
+        ("changes out of order", with_change(58 + 1, 3), "an invalid change 3.0"),
+        ("a value without a record", with_change(52, 1), "an invalid change 3.0"),
+        ("a lease without a record", with_change(44, 1), "an invalid change 3.0"),
+        ("a lease of a deleted key", changed(&deleted, first + 12, 1), "change 3.0 does not lead"),
+        ("a change of another record", with_change(58, b'a'), "change 3.0 does not lead"),
     ];
     for (what, pieces, why) in cases {
         let mut store = store_of(&[put("mine", "1")]);

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::model::Model;
 use super::*;
-use crate::request::{Expiry, ListQuery, ListShape, Record};
+use crate::request::{Expiry, ListQuery, ListShape, Reason, Record};
 use crate::store::command::{
     Compare, Field, Keys, Operation, Refusal, Relation, TRANSACTION_BYTES_MAX, Test, encode_compact,
 };
@@ -33,33 +33,35 @@ fn only_changes_raise_the_revision() {
     let failed = |current: Option<(u64, u64)>, revision| {
         let record = current.map(|(mod_revision, version)| Record {
             value: bytes("1"),
-            create_revision: 1,
+            create_revision: 2,
             mod_revision,
             version,
+            lease: 0,
         });
         (failed_compare(revision, vec![OperationResult::Got(record)]), revision)
     };
 
-    assert_eq!(apply(&delete("a")), deleted(0, 0));
-    assert_eq!(apply(&put("a", "1")), put_done(1, true, 1));
-    assert_eq!(apply(&put("a", "1")), put_done(2, false, 2), "the same value is a change too");
+    assert_eq!(apply(&delete("a")), deleted(1, 0));
+    assert_eq!(apply(&put("a", "1")), put_done(2, true, 1));
+    assert_eq!(apply(&put("a", "1")), put_done(3, false, 2), "the same value is a change too");
     assert_eq!(
-        apply(&put_if("a", "2", if_match(RevisionMatch::Revisions(vec![1])))),
-        failed(Some((2, 2)), 2)
+        apply(&put_if("a", "2", if_match(RevisionMatch::Revisions(vec![2])))),
+        failed(Some((3, 2)), 3)
     );
-    assert_eq!(apply(&put_if("b", "2", if_match(RevisionMatch::Any))), failed(None, 2));
+    assert_eq!(apply(&put_if("b", "2", if_match(RevisionMatch::Any))), failed(None, 3));
     assert_eq!(
         apply(&put_if("a", "2", if_none_match(RevisionMatch::Any))),
-        failed(Some((2, 2)), 2)
+        failed(Some((3, 2)), 3)
     );
-    let seen = RevisionMatch::Revisions(vec![1, 2]);
-    assert_eq!(apply(&put_if("a", "2", if_none_match(seen.clone()))), failed(Some((2, 2)), 2));
-    assert_eq!(apply(&put_if("a", "3", if_match(seen))), put_done(3, false, 3));
-    assert_eq!(apply(&put_if("b", "1", if_none_match(RevisionMatch::Any))), put_done(4, true, 1));
-    assert_eq!(apply(&delete("a")), deleted(5, 1));
+    let seen = RevisionMatch::Revisions(vec![2, 3]);
+    assert_eq!(apply(&put_if("a", "2", if_none_match(seen.clone()))), failed(Some((3, 2)), 3));
+    assert_eq!(apply(&put_if("a", "3", if_match(seen))), put_done(4, false, 3));
+    assert_eq!(apply(&put_if("b", "1", if_none_match(RevisionMatch::Any))), put_done(5, true, 1));
+    assert_eq!(apply(&delete("a")), deleted(6, 1));
     // The key starts again at version 1, but with a revision that was never used before.
-    assert_eq!(apply(&put("a", "4")), put_done(6, true, 1));
-    let expected = Record { value: bytes("4"), create_revision: 6, mod_revision: 6, version: 1 };
+    assert_eq!(apply(&put("a", "4")), put_done(7, true, 1));
+    let expected =
+        Record { value: bytes("4"), create_revision: 7, mod_revision: 7, version: 1, lease: 0 };
     assert_eq!(store.get(b"a"), Ok(Some(expected)));
     assert_eq!(store.get(b"missing"), Ok(None));
     assert_eq!((store.key_count(), store.bytes()), (2, 4));
@@ -69,11 +71,11 @@ fn only_changes_raise_the_revision() {
 fn no_old_revision_fits_a_store_with_raised_revisions() {
     let old = store_of(&[put("a", "1"), put("b", "1"), put("a", "2"), delete("b")]);
     let mut store = old.with_revisions_raised(100);
-    assert_eq!((store.revision(), store.key_count(), store.bytes()), (105, 1, old.bytes()));
+    assert_eq!((store.revision(), store.key_count(), store.bytes()), (106, 1, old.bytes()));
     let expected =
-        Record { value: bytes("2"), create_revision: 101, mod_revision: 103, version: 2 };
+        Record { value: bytes("2"), create_revision: 102, mod_revision: 104, version: 2, lease: 0 };
     assert_eq!(store.get(b"a"), Ok(Some(expected)));
-    let all_old = if_match(RevisionMatch::Revisions((1..=4).collect()));
+    let all_old = if_match(RevisionMatch::Revisions((1..=5).collect()));
     let refused = store.apply(&encoded(&put_if("a", "3", all_old)));
     let Reply::Transaction(result) = refused else { panic!("{refused:?}") };
     assert!(!result.succeeded);
@@ -114,7 +116,7 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
         otherwise: vec![op_delete("b")],
     };
     let put_done = OperationResult::Put { created: true, version: 1 };
-    let b = Record { value: bytes("2"), create_revision: 2, mod_revision: 2, version: 1 };
+    let b = Record { value: bytes("2"), create_revision: 3, mod_revision: 3, version: 1, lease: 0 };
     let done = vec![
         put_done.clone(),
         OperationResult::Deleted { deleted: 1 },
@@ -122,7 +124,7 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
         put_done,
         OperationResult::Got(Some(b)),
     ];
-    assert_eq!(store.apply(&command.encode()), succeeded(2, done));
+    assert_eq!(store.apply(&command.encode()), succeeded(3, done));
 
     let failing = Command {
         compares: compare("a", Test::ABSENT),
@@ -130,7 +132,7 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
         otherwise: vec![op_delete("b")],
     };
     let done = vec![OperationResult::Deleted { deleted: 1 }];
-    assert_eq!(store.apply(&failing.encode()), failed_compare(3, done));
+    assert_eq!(store.apply(&failing.encode()), failed_compare(4, done));
 }
 
 /// As in etcd: a key that does not exist has version and revisions 0, but no value.
@@ -148,7 +150,7 @@ fn a_compare_of_a_missing_key_or_an_empty_range() {
         (prefix("b/"), has_value(Relation::NotEqual), false),
         (prefix("a/"), is_zero(), false),
         (prefix("a/"), Test::Number(Field::CreateRevision, Relation::Greater, 0), true),
-        (prefix("a/"), Test::Number(Field::ModRevision, Relation::Less, 2), false),
+        (prefix("a/"), Test::Number(Field::ModRevision, Relation::Less, 3), false),
         (prefix("a/"), Test::Value(Relation::Greater, bytes("w")), true),
     ] {
         let compares = vec![Compare { keys, test }];
@@ -158,27 +160,28 @@ fn a_compare_of_a_missing_key_or_an_empty_range() {
     }
 }
 
-/// The results of an inner transaction follow its own entry. It has the revision of the whole.
+/// The results of an inner transaction follow its own entry. It has the revision of the whole, and
+/// its compares see the store as it was before the whole.
 #[test]
 fn a_transaction_inside_another_has_compares_of_its_own() {
     let mut store = store_of(&[put("a", "1")]);
-    let inner = Command {
-        compares: compare("a", Test::Value(Relation::Equal, bytes("2"))),
+    let inner = |value| Command {
+        compares: compare("a", Test::Value(Relation::Equal, bytes(value))),
         then: vec![Operation::Delete(prefix("a")), op_put("c", "3")],
         otherwise: vec![],
     };
-    let inner = Operation::Transaction(Box::new(inner));
-    let reply = store.apply(&then(vec![inner.clone(), op_put("a", "2"), inner]).encode());
+    let inner = |value| Operation::Transaction(Box::new(inner(value)));
+    let reply = store.apply(&then(vec![op_put("a", "2"), inner("2"), inner("1")]).encode());
     let put_done = |created, version| OperationResult::Put { created, version };
     let done = vec![
-        OperationResult::Transaction { succeeded: false, results: 0 },
         put_done(false, 2),
+        OperationResult::Transaction { succeeded: false, results: 0 },
         OperationResult::Transaction { succeeded: true, results: 2 },
         OperationResult::Deleted { deleted: 1 },
         put_done(true, 1),
     ];
-    assert_eq!(reply, succeeded(2, done));
-    assert_eq!((store.key_count(), store.revision()), (1, 2));
+    assert_eq!(reply, succeeded(3, done));
+    assert_eq!((store.key_count(), store.revision()), (1, 3));
 }
 
 /// Results that are too large for an answer are refused before anything is changed.
@@ -195,7 +198,7 @@ fn a_transaction_with_too_large_results_changes_nothing() {
     else {
         panic!("one large value fits")
     };
-    assert_eq!((result.revision, store.key_count()), (3, 1));
+    assert_eq!((result.revision, store.key_count()), (4, 1));
 }
 
 #[test]
@@ -206,12 +209,15 @@ fn the_rules_for_transactions_are_checked() {
     let large = "v".repeat(TRANSACTION_BYTES_MAX);
     assert_eq!(check(&then(vec![op_put("a", &large), op_delete("b")])), Ok(()));
     let error = check(&then(vec![op_put("a", &large), op_put("b", &large)])).unwrap_err();
-    assert!(error.starts_with("a transaction has at most 8 MiB"), "{error}");
+    assert!(
+        matches!(&error, Reason::Invalid { why } if why.contains("at most 8 MiB")),
+        "{error:?}"
+    );
     check(&then(vec![op_delete("a"); 200_000])).expect_err("too many operations");
 
     let twice = then(vec![op_put("a", "1"), op_delete("a"), op_put("a", "2")]);
     let error = check(&twice).unwrap_err();
-    assert_eq!(error, "a transaction puts each key at most once, but `a` twice");
+    assert_eq!(error, Reason::DuplicateKey { key: bytes("a") });
     let either = |key| Command {
         then: vec![op_put(key, "1")],
         otherwise: vec![op_put(key, "2")],
@@ -250,7 +256,7 @@ fn a_clone_is_a_view_that_does_not_change() {
     for request in [put("a", "x"), delete("b"), put("c", "y")] {
         store.apply(&encoded(&request));
     }
-    assert_eq!((view.digest(), view.key_count(), view.revision()), (digest, 2, 2));
+    assert_eq!((view.digest(), view.key_count(), view.revision()), (digest, 2, 3));
     assert_eq!(view.get(b"a").unwrap().unwrap().value, bytes("1"));
     assert_ne!(store.digest(), digest);
 }

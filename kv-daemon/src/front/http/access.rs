@@ -153,7 +153,7 @@ impl Access {
                 Err(self.refused(why.to_owned()))
             }
             Request::Lease { .. } => Ok(()),
-            Request::SetMap { .. } => self.check_role(Role::Admin),
+            Request::SetMap { .. } | Request::Compact { .. } => self.check_role(Role::Admin),
         }
     }
 

@@ -17,7 +17,7 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param, internal};
 use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
-use kv_client::headers::{CREATE_REVISION, REVISION, VERSION};
+use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::{ItemJson, insert_bytes};
 use kv_service::params::BadParam;
 use kv_service::request::{
@@ -33,7 +33,6 @@ pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFER: HeaderName = HeaderName::from_static("prefer");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
-static LEASE: HeaderName = HeaderName::from_static("kv-lease");
 static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
@@ -71,7 +70,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let Some(record) = record else { return Err(Problem::no_key(revision)) };
     let is_unchanged = if_none_match.is_some_and(|wanted| condition::matches(&wanted, current));
     let etag = condition::etag(record.mod_revision);
-    let (created, version) = (record.create_revision, record.version);
+    let (created, version, lease) = (record.create_revision, record.version, record.lease);
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
     } else if accepts(context.headers, "application/json") {
@@ -90,11 +89,11 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     headers.insert(&CREATE_REVISION, HeaderValue::from(created));
     headers.insert(&VERSION, HeaderValue::from(version));
     // Only the current expiry is known, not that of an old revision.
-    if !is_old && let Some((lease, ttl_ms)) = context.serving()?.store.lease_of(&key) {
+    if !is_old && let Some((_, ttl_ms)) = context.serving()?.store.lease_of(&key) {
         headers.insert(&TTL, HeaderValue::from(ttl_ms));
-        if lease != 0 {
-            headers.insert(&LEASE, HeaderValue::from(lease));
-        }
+    }
+    if lease != 0 {
+        headers.insert(&LEASE, HeaderValue::from(lease));
     }
     add_freshness(context.node, headers, level, revision);
     Ok(response)

@@ -398,6 +398,11 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
+        Reason::NoKey => Problem::invalid("The transaction rewrites a key that does not exist."),
+        Reason::DuplicateKey { key } => Problem::invalid(format!(
+            "A transaction puts each key at most once, but `{}` twice.",
+            key.escape_ascii()
+        )),
         Reason::TooManyKeys => Problem::new(
             StatusCode::BAD_REQUEST,
             "too-many-keys",
@@ -552,6 +557,8 @@ mod tests {
             (Reason::MapRefused { why }, 409, "map-refused"),
             (Reason::ExpectedElsewhere { cluster: String::new() }, 503, "expected-elsewhere"),
             (Reason::Removed { others: Vec::new() }, 503, "removed"),
+            (Reason::NoKey, 400, "invalid"),
+            (Reason::DuplicateKey { key: "a".into() }, 400, "invalid"),
         ];
         // The error for an unknown reason lists all reasons, so none can be forgotten here.
         let error = serde_json::from_str::<Reason>("\"?\"").unwrap_err().to_string();

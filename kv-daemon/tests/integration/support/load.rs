@@ -304,6 +304,7 @@ fn get_answer(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
             create_revision: number("kv-create-revision"),
             mod_revision: number("etag"),
             version: number("kv-version"),
+            lease: 0,
         }),
         404 => None,
         _ => return Err(Outcome::NotApplied),

@@ -28,7 +28,7 @@ pub fn transaction(input: &[u8]) -> bool {
     if let Ok(decoded) = LogCommand::decode(&encoded) {
         assert_eq!(decoded, LogCommand::Transaction(command.clone(), encoded.len()));
     }
-    assert_eq!(parse(to_json(&command).to_string().as_bytes()), Ok(command));
+    assert_eq!(parse(to_json(&command).unwrap().to_string().as_bytes()), Ok(command));
     true
 }
 

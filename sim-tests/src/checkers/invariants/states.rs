@@ -144,7 +144,7 @@ mod tests {
 
     /// A command of a known kind that is not valid, so that it changes nothing.
     fn command(text: &'static str) -> Bytes {
-        Bytes::from([b"\x01", text.as_bytes()].concat())
+        Bytes::from([b"\x0a", text.as_bytes()].concat())
     }
 
     #[test]

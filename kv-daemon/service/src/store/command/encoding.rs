@@ -5,7 +5,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | kind of command and version of the format: 1 |
+//! | 1 | kind of command and version of the format: 10 |
 //! | | the lists |
 //!
 //! | lists | field |
@@ -20,7 +20,7 @@
 //! | int | key length (1 to 4096), or 0 for a range |
 //! | n | a single key: the key |
 //! | int, n | a range: length of its start (0 to 4096), start |
-//! | int, n | a range: length of its end (0 to 4096), end |
+//! | int, n | a range: length of its end (0 to 4097), end |
 //!
 //! | compare | field |
 //! |---|---|
@@ -35,7 +35,8 @@
 //! | operation | field |
 //! |---|---|
 //! | 1 | 1 put, 2 delete, 3 get, 4 list, 5 transaction, |
-//! | | 6 never expire, 7 expire, 8 expire with a lease |
+//! | | 6 never expire, 7 expire, 8 expire with a lease, 9 query, |
+//! | | 10 rewrite with a value (fields as for put), 11 without one (fields as for get) |
 //! | int, int, n, n | put: value length, key length, key, value |
 //! | | delete: keys |
 //! | int, n | get: key length, key |
@@ -46,6 +47,10 @@
 //! | | transaction: the lists |
 //! | int, n | 6 to 8: key length, key |
 //! | int | 7: time to live in milliseconds; 8: the id of the lease |
+//! | 1, 1 | query: as the first byte of a list; what to sort by ([`SortBy`]) |
+//! | int each | query: revision + 1 (0 for the current one), limit |
+//! | int each | query: lowest and highest create revision, lowest and highest mod revision |
+//! | | query: keys, always a range |
 //!
 //! | compaction of the history | field |
 //! |---|---|
@@ -60,9 +65,14 @@ use super::{Command, Compare, Field, Keys, Operation, Relation, Test};
 use crate::key_range::KeyRange;
 use crate::reader::{Reader, put_varint, varint_length};
 use crate::request::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
+use crate::store::query::{Query, SortBy};
 
-/// The only version of the format that this program reads and writes.
-const VERSION: u8 = 1;
+/// The first byte of a transaction. It was 1 when an empty store was at revision 0. Such a log is
+/// refused, because its compares would have other results now.
+pub(crate) const TRANSACTION: u8 = 10;
+
+/// The range of a single key ends with that key and a zero byte.
+const END_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// The first byte of a compaction.
 pub(crate) const COMPACT: u8 = 4;
@@ -99,9 +109,9 @@ impl Command {
     pub fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut reader = Reader::new("command", bytes);
         let version = reader.u8("version")?;
-        if version != VERSION {
+        if version != TRANSACTION {
             return Err(
-                reader.malformed(format_args!("version {version}, only {VERSION} is known"))
+                reader.malformed(format_args!("version {version}, only {TRANSACTION} is known"))
             );
         }
         let command = Command::decode_lists(&mut reader, DEPTH_MAX)?;
@@ -145,13 +155,13 @@ pub(super) fn encode_lists(
     if size <= SHORT_BYTES_MAX {
         let mut short = [0; SHORT_BYTES_MAX];
         let mut unused = &mut short[..size];
-        unused.put_u8(VERSION);
+        unused.put_u8(TRANSACTION);
         put_lists(&mut unused, compares, then, otherwise);
         assert!(unused.is_empty(), "the size of a command is computed before it is encoded");
         return buffer::from_slice(&short[..size]);
     }
     let mut long = Vec::with_capacity(size);
-    long.put_u8(VERSION);
+    long.put_u8(TRANSACTION);
     put_lists(&mut long, compares, then, otherwise);
     assert_eq!(long.len(), size, "the size of a command is computed before it is encoded");
     buffer::from_vec(long)
@@ -197,7 +207,7 @@ impl Keys {
         if !key.is_empty() {
             return Ok(Keys::One(key));
         }
-        let (start, end) = (read_key_or_empty(reader)?, read_key_or_empty(reader)?);
+        let (start, end) = (read_key_or_empty(reader)?, read_at_most(reader, END_BYTES_MAX)?);
         Ok(Keys::Range(KeyRange { start, end }))
     }
 }
@@ -289,9 +299,15 @@ impl Relation {
 impl Operation {
     fn encoded_length(&self) -> usize {
         1 + match self {
-            Operation::Put { key, value } => bytes_length(value) + bytes_length(key),
+            Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
+                bytes_length(value) + bytes_length(key)
+            }
             Operation::Delete(keys) => keys.encoded_length(),
-            Operation::Get(key) => bytes_length(key),
+            Operation::Get(key) | Operation::Rewrite { key, value: None } => bytes_length(key),
+            Operation::Query(query) => {
+                2 + query.numbers().map(varint_length).iter().sum::<usize>()
+                    + range_length(&query.range)
+            }
             Operation::List(query) => {
                 let after = query.after.as_deref().unwrap_or_default();
                 1 + varint_length(query.limit.into())
@@ -315,8 +331,8 @@ impl Operation {
 
     fn encode(&self, out: &mut impl BufMut) {
         match self {
-            Operation::Put { key, value } => {
-                out.put_u8(1);
+            Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
+                out.put_u8(if matches!(self, Operation::Put { .. }) { 1 } else { 10 });
                 put_varint(out, value.len() as u64);
                 put_key(out, key);
                 out.put_slice(value);
@@ -331,12 +347,7 @@ impl Operation {
             }
             Operation::List(query) => {
                 out.put_u8(4);
-                let shape = match query.shape {
-                    ListShape::Items => 0,
-                    ListShape::Keys => 2,
-                    ListShape::Count => 4,
-                };
-                out.put_u8(shape | u8::from(query.reverse));
+                out.put_u8(list_kind(query.shape, query.reverse));
                 put_varint(out, query.limit.into());
                 put_bytes(out, query.after.as_deref().unwrap_or_default());
                 put_range(out, &query.range);
@@ -353,6 +364,15 @@ impl Operation {
                     put_varint(out, *number);
                 }
             }
+            Operation::Query(query) => {
+                out.put_slice(&[9, list_kind(query.shape, query.reverse), query.sort_by as u8]);
+                query.numbers().into_iter().for_each(|number| put_varint(out, number));
+                put_range(out, &query.range);
+            }
+            Operation::Rewrite { key, value: None } => {
+                out.put_u8(11);
+                put_key(out, key);
+            }
             Operation::Transaction(inner) => {
                 out.put_u8(5);
                 put_lists(out, &inner.compares, &inner.then, &inner.otherwise);
@@ -362,30 +382,24 @@ impl Operation {
 
     fn decode(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Malformed> {
         match reader.u8("operation")? {
-            1 => {
+            tag @ (1 | 10) => {
                 let value_length = reader.varint("value length")?;
                 let key = read_key(reader)?;
                 let value = reader.bytes(length_of(value_length), "value")?;
-                Ok(Operation::Put { key, value })
+                Ok(match tag {
+                    1 => Operation::Put { key, value },
+                    _ => Operation::Rewrite { key, value: Some(value) },
+                })
             }
             2 => Ok(Operation::Delete(Keys::decode(reader)?)),
             3 => Ok(Operation::Get(read_key(reader)?)),
             4 => {
-                let flags = reader.u8("kind of list")?;
-                let shape = match flags & !1 {
-                    0 => ListShape::Items,
-                    2 => ListShape::Keys,
-                    4 => ListShape::Count,
-                    _ => return Err(reader.malformed(format_args!("kind of list {flags}"))),
-                };
+                let (shape, reverse) = read_list_kind(reader)?;
                 let limit = reader.varint("limit")?;
                 let limit = u32::try_from(limit)
                     .map_err(|_| reader.malformed(format_args!("limit {limit}")))?;
                 let after = Some(read_key_or_empty(reader)?).filter(|key| !key.is_empty());
-                let Keys::Range(range) = Keys::decode(reader)? else {
-                    return Err(reader.malformed("a list of a single key"));
-                };
-                let reverse = flags & 1 == 1;
+                let range = read_range(reader)?;
                 Ok(Operation::List(Box::new(ListQuery { range, reverse, after, limit, shape })))
             }
             5 => Ok(Operation::Transaction(Box::new(Command::decode_lists(reader, depth - 1)?))),
@@ -398,8 +412,64 @@ impl Operation {
                 };
                 Ok(Operation::Expire { key, expiry })
             }
-            tag => Err(reader.malformed(format_args!("operation {tag}, 1 to 8 are known"))),
+            9 => Ok(Operation::Query(Box::new(Query::decode(reader)?))),
+            11 => Ok(Operation::Rewrite { key: read_key(reader)?, value: None }),
+            tag => Err(reader.malformed(format_args!("operation {tag}, 1 to 11 are known"))),
         }
+    }
+}
+
+impl Query {
+    fn numbers(&self) -> [u64; 6] {
+        let Query { revision, limit, created, modified, .. } = self;
+        let revision = revision.map_or(0, |revision| revision.saturating_add(1));
+        [revision, *limit, *created.start(), *created.end(), *modified.start(), *modified.end()]
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Query, Malformed> {
+        let (shape, reverse) = read_list_kind(reader)?;
+        let sort_by = match reader.u8("order")? {
+            0 => SortBy::Key,
+            1 => SortBy::Version,
+            2 => SortBy::CreateRevision,
+            3 => SortBy::ModRevision,
+            4 => SortBy::Value,
+            tag => return Err(reader.malformed(format_args!("order {tag}, 0 to 4 are known"))),
+        };
+        let revision = reader.varint("revision")?.checked_sub(1);
+        let limit = reader.varint("limit")?;
+        let created = reader.varint("revision")?..=reader.varint("revision")?;
+        let modified = reader.varint("revision")?..=reader.varint("revision")?;
+        let range = read_range(reader)?;
+        Ok(Query { range, revision, created, modified, sort_by, reverse, limit, shape })
+    }
+}
+
+fn list_kind(shape: ListShape, reverse: bool) -> u8 {
+    let shape = match shape {
+        ListShape::Items => 0,
+        ListShape::Keys => 2,
+        ListShape::Count => 4,
+    };
+    shape | u8::from(reverse)
+}
+
+/// Returns the shape, and whether the order is descending.
+fn read_list_kind(reader: &mut Reader<'_>) -> Result<(ListShape, bool), Malformed> {
+    let flags = reader.u8("kind of list")?;
+    let shape = match flags & !1 {
+        0 => ListShape::Items,
+        2 => ListShape::Keys,
+        4 => ListShape::Count,
+        _ => return Err(reader.malformed(format_args!("kind of list {flags}"))),
+    };
+    Ok((shape, flags & 1 == 1))
+}
+
+fn read_range(reader: &mut Reader<'_>) -> Result<KeyRange, Malformed> {
+    match Keys::decode(reader)? {
+        Keys::Range(range) => Ok(range),
+        Keys::One(_) => Err(reader.malformed("a list of a single key")),
     }
 }
 
@@ -410,10 +480,10 @@ fn put_key(out: &mut impl BufMut, key: &[u8]) {
 
 fn put_range(out: &mut impl BufMut, range: &KeyRange) {
     out.put_u8(0);
-    for limit in [&range.start, &range.end] {
-        assert!(limit.len() <= KEY_BYTES_MAX, "the limit of a range is at most 4096 bytes long");
-        put_bytes(out, limit);
-    }
+    assert!(range.start.len() <= KEY_BYTES_MAX, "the start of a range is at most 4096 bytes long");
+    assert!(range.end.len() <= END_BYTES_MAX, "the end of a range is at most 4097 bytes long");
+    put_bytes(out, &range.start);
+    put_bytes(out, &range.end);
 }
 
 fn range_length(range: &KeyRange) -> usize {
@@ -438,8 +508,12 @@ fn read_key(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
 }
 
 fn read_key_or_empty(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
+    read_at_most(reader, KEY_BYTES_MAX)
+}
+
+fn read_at_most(reader: &mut Reader<'_>, bytes_max: usize) -> Result<Bytes, Malformed> {
     let length = reader.varint("key length")?;
-    if KEY_BYTES_MAX < length_of(length) {
+    if bytes_max < length_of(length) {
         return Err(reader.malformed(format_args!("key of {length} bytes, 1 to 4096 are allowed")));
     }
     reader.bytes(length_of(length), "key")

@@ -19,13 +19,14 @@ use carp::slots::hashed_part;
 use raft_core::state_machine::Malformed;
 
 pub use self::encoding::DEPTH_MAX;
-pub(crate) use self::encoding::{COMPACT, decode_compact, encode_compact};
+pub(crate) use self::encoding::{COMPACT, TRANSACTION, decode_compact, encode_compact};
 use crate::key_range::KeyRange;
 use crate::request::{
-    Condition, Expiry, ListQuery, Request, RevisionMatch, TTL_MS, TransactionResult,
+    Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS, TransactionResult,
 };
 use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::ownership::WrongCluster;
+use crate::store::query::Query;
 
 /// The maximum size of a transaction, in bytes, without its largest value. Each operation and
 /// compare counts as at least `OPERATION_BYTES_MIN`.
@@ -128,8 +129,18 @@ pub enum Operation {
         /// How long it lives.
         expiry: Expiry,
     },
-    /// Executes a transaction with compares of its own. It shares the revision of the whole.
+    /// Executes a transaction with compares of its own. It shares the revision of the whole. As in
+    /// etcd, its compares see the store as it was before the outermost transaction.
     Transaction(Box<Command>),
+    /// Reads a range at once, filtered and sorted.
+    Query(Box<Query>),
+    /// Like a put, but the key has to exist, and keeps its expiry.
+    Rewrite {
+        /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
+        key: Bytes,
+        /// `None`: it also keeps its value.
+        value: Option<Bytes>,
+    },
 }
 
 /// The result of applying a command. It is the same on every replica.
@@ -210,6 +221,33 @@ pub enum Refusal {
         /// The id of the lease.
         id: u64,
     },
+    /// It rewrites a key that does not exist.
+    NoKey,
+    /// It reads a revision that is older than the history.
+    Compacted {
+        /// The oldest revision that can be read.
+        oldest: u64,
+    },
+    /// It reads a revision that the store has not reached.
+    FutureRevision {
+        /// The revision of the store.
+        current: u64,
+    },
+}
+
+impl From<Refusal> for Reason {
+    fn from(refusal: Refusal) -> Reason {
+        match refusal {
+            Refusal::TooManyKeys => Reason::TooManyKeys,
+            Refusal::ResultsTooLarge => Reason::invalid(
+                "the results of the transaction are larger than 8 MiB; read less at a time",
+            ),
+            Refusal::NoLease { id } => Reason::NoLease { id },
+            Refusal::NoKey => Reason::NoKey,
+            Refusal::Compacted { oldest } => Reason::Compacted { oldest },
+            Refusal::FutureRevision { current } => Reason::FutureRevision { current },
+        }
+    }
 }
 
 impl Command {
@@ -263,21 +301,24 @@ impl Command {
     /// Whether it changes no key, whatever its compares find.
     pub fn only_reads(&self) -> bool {
         self.operations().all(|operation| match operation {
-            Operation::Put { .. } | Operation::Delete(_) | Operation::Expire { .. } => false,
-            Operation::Get(_) | Operation::List(_) => true,
+            Operation::Put { .. }
+            | Operation::Delete(_)
+            | Operation::Expire { .. }
+            | Operation::Rewrite { .. } => false,
+            Operation::Get(_) | Operation::List(_) | Operation::Query(_) => true,
             Operation::Transaction(inner) => inner.only_reads(),
         })
     }
 
     /// Checks the rules for transactions of clients that hold on every node. `length` is the length
-    /// of its encoding. The error is the broken rule, as a sentence for the client.
-    pub fn validate(&self, length: usize) -> Result<(), String> {
+    /// of its encoding.
+    pub fn validate(&self, length: usize) -> Result<(), Reason> {
         let weight = self.weight();
         let size = length.max(weight.least) - weight.largest_value;
         if TRANSACTION_BYTES_MAX < size {
-            return Err(format!(
+            return Err(Reason::invalid(format!(
                 "a transaction has at most 8 MiB besides its largest value, this one has {size} bytes"
-            ));
+            )));
         }
         self.check_lists().map(drop)
     }
@@ -306,10 +347,12 @@ impl Command {
         for operation in self.operations() {
             match operation {
                 Operation::Put { key, .. }
+                | Operation::Rewrite { key, .. }
                 | Operation::Expire { key, .. }
                 | Operation::Get(key) => ranges.push(KeyRange::of_key(key)),
                 Operation::Delete(keys) => ranges.push(range_of(keys)),
                 Operation::List(query) => ranges.push(query.range.clone()),
+                Operation::Query(query) => ranges.push(query.range.clone()),
                 Operation::Transaction(inner) => ranges.extend(inner.key_ranges()),
             }
         }
@@ -333,10 +376,12 @@ impl Command {
         for operation in self.operations() {
             match operation {
                 Operation::Put { key, .. }
+                | Operation::Rewrite { key, .. }
                 | Operation::Expire { key, .. }
                 | Operation::Get(key) => scopes.push(Some(key)),
                 Operation::Delete(keys) => scopes.push(keys.routing_key()),
                 Operation::List(query) => scopes.push(routing_key(&query.range)),
+                Operation::Query(query) => scopes.push(routing_key(&query.range)),
                 Operation::Transaction(inner) => inner.add_scopes(scopes),
             }
         }
@@ -348,14 +393,16 @@ impl Command {
         let mut sum = Weight { least: own, largest_value: 0 };
         for operation in self.operations() {
             let other = match operation {
-                Operation::Put { value, .. } => {
+                Operation::Put { value, .. } | Operation::Rewrite { value: Some(value), .. } => {
                     Weight { least: value.len(), largest_value: value.len() }
                 }
                 Operation::Transaction(inner) => inner.weight(),
                 Operation::Delete(_)
                 | Operation::Get(_)
                 | Operation::List(_)
-                | Operation::Expire { .. } => continue,
+                | Operation::Expire { .. }
+                | Operation::Query(_)
+                | Operation::Rewrite { value: None, .. } => continue,
             };
             sum.least += other.least;
             sum.largest_value = sum.largest_value.max(other.largest_value);
@@ -364,32 +411,34 @@ impl Command {
     }
 
     /// Checks both lists, and those of the transactions inside. Returns the keys that are put.
-    fn check_lists(&self) -> Result<BTreeSet<&[u8]>, String> {
+    fn check_lists(&self) -> Result<BTreeSet<&[u8]>, Reason> {
         let mut all = BTreeSet::new();
         for list in [&self.then, &self.otherwise] {
             let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
             for operation in list {
                 let twice = match operation {
-                    Operation::Put { key, .. } => (!keys.insert(key)).then_some(key.as_ref()),
+                    Operation::Put { key, .. } | Operation::Rewrite { key, .. } => {
+                        (!keys.insert(key)).then_some(key.as_ref())
+                    }
                     Operation::Transaction(inner) => {
                         inner.check_lists()?.into_iter().find(|key| !keys.insert(key))
                     }
                     Operation::List(query) => {
-                        query.validate()?;
+                        query.validate().map_err(Reason::invalid)?;
                         None
                     }
                     Operation::Expire { expiry: Expiry::After { ttl_ms }, .. }
                         if !TTL_MS.contains(ttl_ms) =>
                     {
-                        return Err("a time to live is 1 second to 10 years".to_owned());
+                        return Err(Reason::invalid("a time to live is 1 second to 10 years"));
                     }
-                    Operation::Delete(_) | Operation::Get(_) | Operation::Expire { .. } => None,
+                    Operation::Delete(_)
+                    | Operation::Get(_)
+                    | Operation::Expire { .. }
+                    | Operation::Query(_) => None,
                 };
                 if let Some(key) = twice {
-                    let key = key.escape_ascii();
-                    return Err(format!(
-                        "a transaction puts each key at most once, but `{key}` twice"
-                    ));
+                    return Err(Reason::DuplicateKey { key: Bytes::copy_from_slice(key) });
                 }
             }
             // Only one of the lists is executed, so both may put the same key.
@@ -439,7 +488,8 @@ fn parts_of(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operat
         | Request::Transaction { .. }
         | Request::Lease { .. }
         | Request::List { .. }
-        | Request::SetMap { .. } => return None,
+        | Request::SetMap { .. }
+        | Request::Compact { .. } => return None,
     };
     let compares = compares_of(key, condition);
     let read = (!compares.is_empty()).then(|| Operation::Get(key.clone()));

@@ -1,0 +1,126 @@
+//! Reads a range of keys at once, filtered and sorted. Unlike a list, a query has no pages, and
+//! visits all keys of its range.
+
+use std::cmp::Ordering;
+use std::ops::RangeInclusive;
+
+use super::command::Refusal;
+use super::record::{Key, Stored};
+use super::{Compacted, ITEM_BYTES, Store, merge};
+use crate::key_range::KeyRange;
+use crate::request::{ListShape, Listed};
+
+/// Which keys to read, and in which order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Query {
+    /// The keys to look at.
+    pub range: KeyRange,
+    /// Read the state at this revision; `None`: the current one.
+    pub revision: Option<u64>,
+    /// Only keys that were created at one of these revisions.
+    pub created: RangeInclusive<u64>,
+    /// Only keys that were last changed at one of these revisions.
+    pub modified: RangeInclusive<u64>,
+    /// Items that are equal in this respect are in ascending order of their keys.
+    pub sort_by: SortBy,
+    /// In descending order.
+    pub reverse: bool,
+    /// The maximum number of items.
+    pub limit: u64,
+    /// What the result contains.
+    pub shape: ListShape,
+}
+
+/// What decides the order of the items. The numbers are those in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SortBy {
+    /// The bytes of the key.
+    Key = 0,
+    /// The number of writes since the key was created.
+    Version = 1,
+    /// The revision at which the key was created.
+    CreateRevision = 2,
+    /// The revision at which the key was last changed.
+    ModRevision = 3,
+    /// The bytes of the value.
+    Value = 4,
+}
+
+type Item<'a> = (&'a Key, &'a Stored);
+
+impl Query {
+    /// All keys of a range with their current values, in ascending order.
+    pub fn of(range: KeyRange) -> Query {
+        Query {
+            range,
+            revision: None,
+            created: 0..=u64::MAX,
+            modified: 0..=u64::MAX,
+            sort_by: SortBy::Key,
+            reverse: false,
+            limit: u64::MAX,
+            shape: ListShape::Items,
+        }
+    }
+
+    fn selects(&self, stored: &Stored) -> bool {
+        self.shape != ListShape::Count
+            && self.created.contains(&stored.create_revision)
+            && self.modified.contains(&stored.mod_revision)
+    }
+
+    fn order(&self, (key_a, a): &Item<'_>, (key_b, b): &Item<'_>) -> Ordering {
+        let ascending = match self.sort_by {
+            SortBy::Key => key_a.cmp(key_b),
+            SortBy::Version => a.version.cmp(&b.version),
+            SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),
+            SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
+            SortBy::Value => a.value.cmp(&b.value),
+        };
+        if self.reverse { ascending.reverse() } else { ascending }
+    }
+}
+
+impl Store {
+    /// Executes a query. The `count` of the result is the number of all keys in the range, and its
+    /// `revision` is the current one. `next` is set if the limit has left out items.
+    ///
+    /// # Errors
+    /// The revision cannot be read, or several items together are larger than `bytes_max`.
+    pub fn query(&self, query: &Query, bytes_max: usize) -> Result<Listed, Refusal> {
+        let revision = query.revision.unwrap_or(self.revision);
+        if self.revision < revision {
+            return Err(Refusal::FutureRevision { current: self.revision });
+        }
+        let undone = self.undone(&query.range, revision);
+        let undone = undone.map_err(|Compacted { oldest }| Refusal::Compacted { oldest })?;
+        let unchanged = self.range(&query.range).filter(|(key, _)| !undone.contains_key(key));
+        let restored = undone.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
+
+        let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
+        let needs_sorting = query.sort_by != SortBy::Key || query.reverse;
+        let (mut selected, mut count) = (Vec::new(), 0);
+        for (key, stored) in merge(unchanged, restored, Key::lt) {
+            count += 1;
+            // One item beyond the limit shows that there are more.
+            if query.selects(stored) && (needs_sorting || selected.len() <= limit) {
+                selected.push((key, stored));
+            }
+        }
+        if needs_sorting {
+            selected.sort_by(|a, b| query.order(a, b));
+        }
+
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for (key, stored) in selected.iter().take(limit) {
+            let record = stored.to_item(query.shape);
+            bytes += ITEM_BYTES + key.as_bytes().len() + record.value.len();
+            if bytes_max < bytes && !items.is_empty() {
+                return Err(Refusal::ResultsTooLarge);
+            }
+            items.push((key.to_bytes(), record));
+        }
+        let next = items.last().filter(|_| limit < selected.len()).map(|(key, _)| key.clone());
+        Ok(Listed { shape: query.shape, items, count, next, revision: self.revision })
+    }
+}
