@@ -29,6 +29,9 @@ pub mod operations {}
 pub mod deploy {}
 #[doc = include_str!("secure.md")]
 pub mod secure {}
+
+#[doc = include_str!("etcd.md")]
+pub mod etcd {}
 #[doc = include_str!("simulation.md")]
 pub mod simulation {}
 #[doc = include_str!("fuzzing.md")]
@@ -56,6 +59,8 @@ pub mod decisions {
     pub mod docs_are_tested {}
     #[doc = include_str!("decisions/encryption-at-rest.md")]
     pub mod encryption_at_rest {}
+    #[doc = include_str!("decisions/grpc-on-h2.md")]
+    pub mod grpc_on_h2 {}
     #[doc = include_str!("decisions/extra-heartbeat-after-last-commit.md")]
     pub mod extra_heartbeat_after_last_commit {}
     #[doc = include_str!("decisions/heartbeat-responses-detect-lost-appends.md")]

@@ -57,6 +57,11 @@ pub struct Flags {
     #[arg(long, env = "KV_HTTP_PORT", value_name = "PORT")]
     pub http_port: Option<u16>,
 
+    /// Another port, for clients that expect gRPC on one of its own, such as 2379 of etcd. Every port
+    /// serves both gRPC and HTTP
+    #[arg(long, env = "KV_GRPC_PORT", value_name = "PORT")]
+    pub grpc_port: Option<u16>,
+
     /// The same as --host and --port
     #[arg(long, env = "KV_BIND_ADDRESS", value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
     pub bind_address: Option<String>,

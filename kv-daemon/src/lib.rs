@@ -10,6 +10,8 @@
 //! front::http::reply     converts the answer or failure to an HTTP response
 //! ```
 //!
+//! `front::etcd` takes the place of `front::http` for the clients of etcd.
+//!
 //! `cluster` connects the nodes of one cluster, `sharding` connects this cluster to others, and
 //! `observe` reports status and metrics. `watches` wakes the clients that follow changes, and
 //! `upkeep` proposes what is due without a request. A process starts in `program`, checks its flags

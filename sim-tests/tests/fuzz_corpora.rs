@@ -15,6 +15,8 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use carp::{Member, MemberId, Moved, Ownership, ShardMap, Slot, SlotBits};
+use kv_proto::TxnRequest;
+use kv_proto::encoding::Encoding;
 use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::codec::{encode_request, encode_result};
 use kv_service::request::{
@@ -51,7 +53,7 @@ type Seed = (&'static str, &'static str, Vec<u8>);
 #[test]
 fn the_corpora_show_no_bug() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpora");
-    let seeds: Vec<Seed> = [messages(), commands(), files(), texts()].concat();
+    let seeds: Vec<Seed> = [messages(), commands(), files(), texts(), etcd()].concat();
     for (target, name, expected) in &seeds {
         let path = corpora.join(target).join(name);
         if env::var_os("UPDATE").is_some() {
@@ -324,5 +326,20 @@ fn texts() -> Vec<Seed> {
         ("bodies", "grant", r#"{"ttl":"30s","id":7}"#.into()),
         ("bodies", "add", r#"{"address":"localhost:8004","id":"node4","voter":false}"#.into()),
         ("bodies", "hello", serde_json::to_vec(&hello).unwrap()),
+    ]
+}
+
+fn etcd() -> Vec<Seed> {
+    let transaction = r#"{"compare":[{"key":"YQ==","target":"MOD","mod_revision":"7"}],
+        "success":[{"request_put":{"key":"YQ==","lease":7}},{"request_range":{"sort_order":2}}],
+        "failure":[{"request_txn":{"success":[{"request_delete_range":{"prev_kv":null}}]}}]}"#;
+    let watch = r#"{"create_request":{"key":"YQ==","filters":["NOPUT"]}} {"cancel_request":{}}"#;
+    let decoded: TxnRequest = Encoding::Json.decode(transaction.into()).unwrap();
+    let frame = Encoding::Grpc.encode(&decoded);
+    vec![
+        ("etcd-json", "transaction", transaction.into()),
+        ("etcd-json", "watch", watch.into()),
+        ("etcd-grpc", "transaction", frame[5..].to_vec()),
+        ("etcd-grpc", "frame", frame),
     ]
 }

@@ -192,7 +192,8 @@ fn fronts_use_neither_each_other_nor_the_transport() {
     for file in rust_files(&fronts) {
         let own = module_of(&fronts, &file).split("::").next().unwrap_or_default().to_owned();
         for used in used_modules(&names_of(&file)) {
-            let other = used.strip_prefix("front::").is_some_and(|front| !front.starts_with(&own));
+            let allowed = [&own, "access", "shared"];
+            let other = used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
                 !other && !used.starts_with("cluster::transport"),
                 "{}: must not use {used}",

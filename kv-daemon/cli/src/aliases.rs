@@ -6,8 +6,7 @@ use std::ffi::OsString;
 ///
 /// - `put -k K -v V` is `put K V`, and so on for `get` and `delete`;
 /// - `join-cluster` is `serve`;
-/// - `--timeout 10` means seconds;
-/// - `--protocol http` is the only protocol.
+/// - `--timeout 10` means seconds.
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
     let mut has_keys = false;
@@ -27,13 +26,6 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
             }
             Some("-k" | "--key" | "-v" | "--value") if has_keys => {
                 translated.extend(arguments.next())
-            }
-            Some("--protocol") => {
-                let protocol = arguments.next();
-                if protocol.as_deref().is_some_and(|protocol| protocol != "http") {
-                    translated.push(argument);
-                    translated.extend(protocol);
-                }
             }
             Some("--timeout") => {
                 translated.push(argument);
@@ -60,8 +52,7 @@ mod tests {
             ("put -p 3001 -k foo -v bar", "put -p 3001 foo bar"),
             ("get --key foo", "get foo"),
             ("join-cluster -p 3002", "serve -p 3002"),
-            ("--protocol http --timeout 10 get a", "--timeout 10s get a"),
-            ("--protocol grpc get a", "--protocol grpc get a"),
+            ("--timeout 10 get a", "--timeout 10s get a"),
             ("lock a -- put -k 1", "lock a -- put -k 1"),
             ("list --timeout 5s", "list --timeout 5s"),
         ] {

@@ -49,6 +49,15 @@ pub struct Args {
     pub command: Command,
 }
 
+/// An API of the servers.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Protocol {
+    /// The API of raft-kv
+    Http,
+    /// The API of etcd
+    Grpc,
+}
+
 /// The options that every command takes, before or after its name.
 #[derive(Debug, Parser)]
 pub struct GlobalArgs {
@@ -84,6 +93,10 @@ pub struct GlobalArgs {
     /// Its private key
     #[arg(long, env = "KV_CERT_KEY", value_name = "FILE", requires = "cert", global = true)]
     pub cert_key: Option<PathBuf>,
+
+    /// How keys are put, read, deleted and listed. All other requests use HTTP
+    #[arg(long, value_enum, default_value_t = Protocol::Http, global = true)]
+    pub protocol: Protocol,
 
     /// Output format [default: table on a terminal, otherwise plain]
     #[arg(long, value_enum, global = true)]

@@ -9,7 +9,7 @@ use kv_client::tls::{CertificateFiles, ClientTls, HTTP, TlsFiles};
 use kv_client::{Client, Exchange, ServerUrl, Settings};
 use kv_service::request::ReadLevel;
 
-use crate::args::{Consistency, Format, GlobalArgs};
+use crate::args::{Consistency, Format, GlobalArgs, Protocol};
 use crate::dev;
 use crate::exit::CliError;
 
@@ -55,6 +55,10 @@ impl Session {
         settings.repeat_writes = true;
         settings.token.clone_from(&global.token);
         settings.tls = tls;
+        settings.protocol = match global.protocol {
+            Protocol::Http => kv_client::Protocol::Http,
+            Protocol::Grpc => kv_client::Protocol::Grpc,
+        };
         if global.verbose {
             settings.observer = Some(Arc::new(print_exchange));
         }

@@ -7,7 +7,6 @@ use hyper::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::Client;
 use crate::classify::Access;
 use crate::error::{Error, Problem};
 use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
@@ -16,6 +15,7 @@ use crate::list::ListOptions;
 use crate::pool::{Call, Reply};
 use crate::retry::random;
 use crate::url::{key_path, push_param};
+use crate::{Client, grpc};
 use kv_service::request::{Expiry, LIST_ITEMS_MAX, ReadLevel, Record, TransactionResult};
 use kv_service::store::command::Command;
 
@@ -84,6 +84,9 @@ impl Client {
         value: impl Into<Bytes>,
         options: impl Into<PutOptions>,
     ) -> Result<Put, Error> {
+        if self.uses_grpc() {
+            return grpc::keys::put(self, key, value.into(), options.into()).await;
+        }
         let PutOptions { precondition, expiry } = options.into();
         let mut call = Call::new(Method::PUT, key_path(key));
         call.body = value.into();
@@ -106,6 +109,9 @@ impl Client {
     /// # Errors
     /// Why the key could not be read.
     pub async fn get(&self, key: &[u8], level: ReadLevel) -> Result<Option<Record>, Error> {
+        if self.uses_grpc() {
+            return grpc::keys::get(self, key, level).await;
+        }
         let mut call = Call::get(key_path(key));
         push_level(&mut call.target, level);
         let reply = self.request(Some(key), Access::Read, call).await?;
@@ -128,6 +134,9 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn delete(&self, key: &[u8], precondition: Precondition) -> Result<Deleted, Error> {
+        if self.uses_grpc() {
+            return grpc::keys::delete(self, key, precondition).await;
+        }
         let mut call = Call::new(Method::DELETE, key_path(key));
         set_condition(&mut call, precondition);
         self.add_retry_key(&mut call);
@@ -141,6 +150,9 @@ impl Client {
     /// # Errors
     /// As [`Client::put`]. If it takes several steps, some of the keys may have been deleted.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<Deleted, Error> {
+        if self.uses_grpc() {
+            return grpc::keys::delete_prefix(self, prefix).await;
+        }
         let mut deleted = 0;
         loop {
             match self.delete_before(prefix, None).await {

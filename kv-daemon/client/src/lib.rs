@@ -46,6 +46,7 @@ mod classify;
 pub mod connect;
 mod error;
 pub mod from_files;
+pub mod grpc;
 pub mod headers;
 pub mod json;
 mod keys;
@@ -62,6 +63,7 @@ pub mod token;
 pub mod url;
 mod watch;
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -102,8 +104,20 @@ pub struct Settings {
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
     pub token: Option<String>,
-    /// Called after every exchange.
+    /// Called after every exchange over HTTP.
     pub observer: Option<Observer>,
+    /// How keys are put, read, deleted and listed. All other requests use HTTP.
+    pub protocol: Protocol,
+}
+
+/// An API of the servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// `docs/http-api.md`
+    #[default]
+    Http,
+    /// That of etcd (`docs/etcd.md`). It has no shard map, and cannot repeat writes safely.
+    Grpc,
 }
 
 /// A function that is called after every exchange.
@@ -133,6 +147,7 @@ impl Settings {
             tls: None,
             token: None,
             observer: None,
+            protocol: Protocol::Http,
         }
     }
 }
@@ -158,6 +173,8 @@ pub struct Client {
 struct Inner {
     settings: Settings,
     pool: Pool,
+    /// The connections for [`Protocol::Grpc`].
+    channels: tokio::sync::Mutex<HashMap<ServerUrl, grpc::Channel>>,
     routes: RouteCache,
     /// Whether a task is fetching the shard map in the background.
     is_fetching: AtomicBool,
@@ -171,8 +188,9 @@ impl Client {
     pub fn new(settings: Settings) -> Client {
         let routes = RouteCache::new(settings.servers.clone());
         let pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
+        let channels = Default::default();
         let is_fetching = AtomicBool::new(false);
-        Client { inner: Arc::new(Inner { settings, pool, routes, is_fetching }) }
+        Client { inner: Arc::new(Inner { settings, pool, channels, routes, is_fetching }) }
     }
 
     /// Opens a connection of its own to a server, for programs that speak HTTP themselves.
@@ -181,6 +199,10 @@ impl Client {
     /// Why there is none, for people.
     pub async fn connect(&self, server: &ServerUrl) -> Result<stream::Stream, String> {
         self.inner.pool.connect(server).await
+    }
+
+    fn uses_grpc(&self) -> bool {
+        self.settings().protocol == Protocol::Grpc
     }
 
     /// The settings it was created with.

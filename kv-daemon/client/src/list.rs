@@ -4,13 +4,13 @@
 
 use bytes::Bytes;
 
-use crate::Client;
 use crate::classify::Access;
 use crate::error::Error;
-use crate::json::{ReceivedItem, ReceivedPage};
+use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_level};
 use crate::pool::Call;
 use crate::url::push_param;
+use crate::{Client, grpc};
 use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
 
 /// Which keys to list, and how.
@@ -78,6 +78,9 @@ impl Listing {
     /// # Errors
     /// Why the page could not be read. It can be asked for again.
     pub async fn next(&mut self, limit: u32) -> Result<ListPage, Error> {
+        if self.client.uses_grpc() {
+            return self.next_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
+        }
         let mut is_sharded = self.client.is_sharded().await;
         let mut page = self.fetch(limit, is_sharded).await?;
         if page.cluster.is_some() {
@@ -95,6 +98,15 @@ impl Listing {
         }
         self.cursor = page.next;
         Ok(ListPage { items, more, revision: Some(page.revision).filter(|_| !is_sharded) })
+    }
+
+    async fn next_over_grpc(&mut self, limit: u32) -> Result<ListPage, Error> {
+        let after = self.cursor.as_deref().and_then(|it| decode_cursor(it.as_bytes()));
+        let revision = self.revision.filter(|_| after.is_some() && self.options.same_revision);
+        let page = grpc::keys::list(&self.client, &self.options, after, revision, limit).await?;
+        self.cursor = page.items.last().filter(|_| page.more).map(|last| encode_cursor(&last.key));
+        self.revision = page.revision;
+        Ok(page)
     }
 
     /// Asks for the next page of all clusters if `is_sharded`, and otherwise of one.

@@ -126,7 +126,7 @@ impl<'a> Params<'a> {
 }
 
 /// Replaces each `%xx` by its byte (and `+` by a space in a query); `None` for a broken escape.
-fn percent_decode(raw: &[u8], plus_is_space: bool) -> Option<Cow<'_, [u8]>> {
+pub fn percent_decode(raw: &[u8], plus_is_space: bool) -> Option<Cow<'_, [u8]>> {
     if !raw.iter().any(|b| *b == b'%' || (plus_is_space && *b == b'+')) {
         return Some(Cow::Borrowed(raw));
     }

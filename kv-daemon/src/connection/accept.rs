@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -13,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, ORIGIN, RETRY_AFTER};
@@ -26,13 +28,15 @@ use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
+use warp::filters::BoxedFilter;
 use warp::http::{self, HeaderMap, Method, Request, StatusCode};
 use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
 use crate::connection::body::ReservedMemory;
-use crate::connection::timeouts::{PhaseTimer, TimedStream};
+use crate::connection::http2::{self, ConnectionHandler};
+use crate::connection::timeouts::{PhaseTimer, TimedStream, check_interval};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES};
 use crate::connection::workers::{Workers, spawn_on};
 
@@ -64,6 +68,38 @@ const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
 /// forward.
 const FAST_PATH_PREFIXES: [&str; 2] = ["/kv/", "/carp/ask"];
 
+/// The paths of etcd's API as JSON: `/v3/`, `/v3beta/` and `/v3alpha/`.
+const ETCD_PATH_PREFIX: &str = "/v3";
+
+/// A warp filter that answers requests.
+pub trait ResponseFilter:
+    Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static
+{
+}
+
+impl<F> ResponseFilter for F where
+    F: Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static
+{
+}
+
+/// Who answers which requests. The path chooses the filter, so that a request passes only one.
+#[derive(Clone)]
+pub struct Handlers<F> {
+    /// For [`PEER_PATH_PREFIX`].
+    pub peers: BoxedFilter<(Response,)>,
+    /// For [`ETCD_PATH_PREFIX`].
+    pub etcd_json: BoxedFilter<(Response,)>,
+    /// For all other paths.
+    pub clients: F,
+    /// For connections that use HTTP/2.
+    pub grpc: ConnectionHandler,
+}
+
+/// An extension of a response that goes on until the client closes the connection. Each piece of its
+/// body is sent as one chunk, because clients of etcd parse each chunk by itself.
+#[derive(Clone, Copy, Debug)]
+pub struct EndlessResponse;
+
 /// The task that accepts connections. Dropping it closes all connections at once;
 /// [`AcceptLoop::stop`] and [`AcceptLoop::finish`] shut it down cleanly.
 #[derive(Debug)]
@@ -87,19 +123,16 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 }
 
 impl AcceptLoop {
-    /// Accepts connections on `listener`, and on `other` if it is given. Answers their requests
-    /// with `filter`, on the threads of `workers`.
+    /// Accepts connections on all `listeners`, and answers their requests on the threads of `workers`.
     pub fn start(
-        listener: TcpListener,
-        other: Option<TcpListener>,
+        listeners: Vec<TcpListener>,
         limits: HttpLimits,
         workers: Workers,
         security: Arc<ConnectionSecurity>,
-        filter: impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static,
+        handlers: Handlers<impl ResponseFilter>,
     ) -> AcceptLoop {
         let (stop, stopped) = watch::channel(false);
-        let task =
-            tokio::spawn(accept((listener, other), limits, workers, security, filter, stopped));
+        let task = tokio::spawn(accept(listeners, limits, workers, security, handlers, stopped));
         AcceptLoop { stop, task }
     }
 
@@ -124,23 +157,20 @@ impl Drop for AcceptLoop {
     }
 }
 
-/// The next connection of either listener.
-async fn accept_any(
-    (listener, other): &(TcpListener, Option<TcpListener>),
-) -> io::Result<(TcpStream, SocketAddr)> {
-    let Some(other) = other else { return listener.accept().await };
-    tokio::select! {
-        accepted = listener.accept() => accepted,
-        accepted = other.accept() => accepted,
-    }
+/// The next connection of any listener.
+async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketAddr)> {
+    poll_fn(|cx| {
+        listeners.iter().map(|it| it.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await
 }
 
 async fn accept(
-    listeners: (TcpListener, Option<TcpListener>),
+    listeners: Vec<TcpListener>,
     limits: HttpLimits,
     workers: Workers,
     security: Arc<ConnectionSecurity>,
-    filter: impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static,
+    handlers: Handlers<impl ResponseFilter>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let places = Arc::new(Semaphore::new(limits.connections_max));
@@ -210,7 +240,7 @@ async fn accept(
         let admission = Admission { allowed, has_request: Arc::clone(&has_request) };
         // The socket must be registered with the runtime of the worker thread, not with this one.
         let Ok(stream) = stream.into_std() else { continue };
-        let (filter, stopping) = (filter.clone(), stopping.clone());
+        let (handlers, stopping) = (handlers.clone(), stopping.clone());
         let (background, security) = (background.clone(), Arc::clone(&security));
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
@@ -219,7 +249,7 @@ async fn accept(
                 let accepted = security.accept(stream, from);
                 match tokio::time::timeout(limits.head_timeout, accepted).await {
                     Ok(Ok((stream, caller))) => {
-                        serve(stream, caller, &limits, &admission, filter, background, stopping)
+                        serve(stream, caller, &limits, &admission, handlers, background, stopping)
                             .await;
                     }
                     Ok(Err(error)) => log::debug!("connection from {from}: {error}"),
@@ -263,18 +293,62 @@ fn refuse(stream: TcpStream) {
     );
 }
 
+/// Waits for the first bytes of a connection, and serves it with the protocol that they show.
 async fn serve(
     stream: Stream,
     caller: Caller,
     limits: &HttpLimits,
     admission: &Admission,
-    filter: impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static,
+    handlers: Handlers<impl ResponseFilter>,
+    background: Handle,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let timer = PhaseTimer::new();
+    let mut stream = TimedStream::new(stream, Arc::clone(&timer));
+    let overdue = async {
+        let mut check = check_interval(limits);
+        while timer.overdue(limits).is_none() {
+            check.tick().await;
+        }
+    };
+    let is_http2 = tokio::select! {
+        biased;
+        is_http2 = stream.is_http2() => is_http2,
+        _ = stopping.changed() => return,
+        () = overdue => return,
+    };
+    // The futures are boxed, so that a connection takes only the memory for its own protocol.
+    match is_http2 {
+        Ok(false) => {
+            let stream = (stream, timer);
+            Box::pin(serve_http1(
+                stream, caller, limits, admission, handlers, background, stopping,
+            ))
+            .await;
+        }
+        Ok(true) if admission.allowed == AllowedRequests::All => {
+            let served = http2::serve(stream, &timer, limits, (handlers.grpc)(caller), stopping);
+            if let Err(error) = Box::pin(served).await {
+                log::debug!("connection from {}: {error}", caller.address);
+            }
+        }
+        Ok(true) | Err(_) => {}
+    }
+}
+
+async fn serve_http1(
+    (stream, timer): (TimedStream, Arc<PhaseTimer>),
+    caller: Caller,
+    limits: &HttpLimits,
+    admission: &Admission,
+    handlers: Handlers<impl ResponseFilter>,
     background: Handle,
     mut stopping: watch::Receiver<bool>,
 ) {
     let (allowed, from) = (admission.allowed, caller.address);
-    let timer = PhaseTimer::new();
-    let endpoints = TowerToHyperService::new(warp::service(filter));
+    let clients = TowerToHyperService::new(warp::service(handlers.clients));
+    let [peers, etcd_json] =
+        [handlers.peers, handlers.etcd_json].map(|it| TowerToHyperService::new(warp::service(it)));
     let service = service_fn(|mut request: Request<Incoming>| {
         timer.request_started();
         admission.has_request.store(true, Ordering::Relaxed);
@@ -290,13 +364,19 @@ async fn serve(
             (!is_allowed).then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS.into()))
         };
         let is_fast = is_fast(path, request.headers());
+        let other = if path.starts_with(PEER_PATH_PREFIX) {
+            Some(&peers)
+        } else {
+            path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json)
+        };
         let stays_on_thread = has_body || is_fast;
         if caller.needs_token || !caller.may_act_as_node || !is_fast {
             request.extensions_mut().insert(caller);
         }
-        let answer = match refusal {
-            None => Ok(endpoints.call(request)),
-            Some(refusal) => Err(refusal),
+        let answer = match (refusal, other) {
+            (None, None) => Ok(clients.call(request).left_future()),
+            (None, Some(other)) => Ok(other.call(request).right_future()),
+            (Some(refusal), _) => Err(refusal),
         };
         let (timer, background) = (&timer, &background);
         async move {
@@ -323,12 +403,16 @@ async fn serve(
                 timer.expect_unread_body();
             }
             let memory = response.extensions_mut().remove::<ReservedMemory>();
-            Ok::<_, Infallible>(
-                response.map(|body| ResponseBody::new(Either::Left(body), memory, guard)),
-            )
+            let mut response =
+                response.map(|body| ResponseBody::new(Either::Left(body), memory, guard));
+            if response.extensions().get::<EndlessResponse>().is_some() {
+                timer.endless_response_started();
+                response.body_mut().piece_bytes_max = usize::MAX;
+            }
+            Ok::<_, Infallible>(response)
         }
     });
-    let io = TokioIo::new(TimedStream::new(stream, Arc::clone(&timer)));
+    let io = TokioIo::new(stream);
     let connection = http1::Builder::new()
         // `PhaseTimer` replaces this timeout, because it distinguishes an idle connection from slow
         // headers.
@@ -345,9 +429,7 @@ async fn serve(
 
     let mut connection = std::pin::pin!(connection);
 
-    // How often the timeouts are checked. A connection may exceed them by this much.
-    let check_interval = limits.head_timeout.min(limits.idle_timeout).min(limits.write_timeout) / 4;
-    let mut check = tokio::time::interval(check_interval.max(Duration::from_millis(10)));
+    let mut check = check_interval(limits);
     let mut is_stopping = *stopping.borrow();
     if is_stopping {
         connection.as_mut().graceful_shutdown();
@@ -436,6 +518,7 @@ struct ResponseBody<B> {
     body: Either<B, Full<Bytes>>,
     /// The rest of the last piece of `body`.
     rest: Bytes,
+    piece_bytes_max: usize,
     _memory: Option<ReservedMemory>,
     _guard: ResponseGuard,
 }
@@ -446,7 +529,13 @@ impl<B> ResponseBody<B> {
         memory: Option<ReservedMemory>,
         guard: ResponseGuard,
     ) -> ResponseBody<B> {
-        ResponseBody { body, rest: Bytes::new(), _memory: memory, _guard: guard }
+        ResponseBody {
+            body,
+            rest: Bytes::new(),
+            piece_bytes_max: PIECE_BYTES_MAX,
+            _memory: memory,
+            _guard: guard,
+        }
     }
 }
 
@@ -470,7 +559,7 @@ where
                 None => return Poll::Ready(None),
             }
         }
-        let length = self.rest.len().min(PIECE_BYTES_MAX);
+        let length = self.rest.len().min(self.piece_bytes_max);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
     }
 

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, Stream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{self, Instant};
@@ -80,6 +80,19 @@ impl Budget {
         Ok(share.map(|share| ReservedMemory { _share: Arc::new(share) }))
     }
 
+    /// Makes `share` just enough for `bytes`, or the whole budget if that is less.
+    pub(super) fn resize(
+        &self,
+        share: &mut Option<OwnedSemaphorePermit>,
+        bytes: u64,
+    ) -> Result<(), BodyFault> {
+        if let Some(share) = share {
+            let needed = usize::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(usize::MAX);
+            drop(share.split(share.num_permits().saturating_sub(needed)));
+        }
+        self.enlarge(share, bytes.min(self.bytes_max))
+    }
+
     /// Enlarges `share` until it is enough for a body of `bytes`.
     fn enlarge(
         &self,
@@ -103,6 +116,11 @@ impl Budget {
         }
         Ok(())
     }
+}
+
+/// The bytes of a piece of a body, without copying them.
+pub fn into_bytes(mut piece: impl Buf) -> Bytes {
+    piece.copy_to_bytes(piece.remaining())
 }
 
 /// Reads a whole body of at most `bytes_max` bytes. `timeout` limits each pause between two pieces.
@@ -164,8 +182,7 @@ async fn collect(
         if bytes_max < length {
             return Err(BodyFault::TooLarge { bytes_max });
         }
-        let allowed = timeout + Duration::from_millis(length * 1000 / BYTES_PER_SECOND_MIN);
-        if allowed < started.elapsed() {
+        if time_allowed(length, timeout) < started.elapsed() {
             return Err(BodyFault::TooSlow);
         }
         budget.enlarge(&mut share, length)?;
@@ -179,6 +196,11 @@ async fn collect(
         next = next_piece(&mut stream, timeout).await?;
     }
     Ok(Body { bytes: Bytes::from(collected), took: started.elapsed(), _share: share })
+}
+
+/// How long this many bytes of a body may take to arrive, if `timeout` limits each pause.
+pub fn time_allowed(bytes: u64, timeout: Duration) -> Duration {
+    timeout + Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND_MIN)
 }
 
 /// Waits for the next piece; `None` at the end of the body.

@@ -4,6 +4,8 @@
 //! ```text
 //! accept         accepts connections, limits their number, and closes them
 //! tls            TLS, and who has opened a connection
+//! http2          serves a connection that uses HTTP/2, for gRPC
+//! allowance      limits the memory and the work of all calls of one connection
 //! open_files     limits the clients, so that the node can always open its own files
 //! workers        the threads that serve connections
 //! timeouts       detects connections that are idle, slow or stuck
@@ -12,8 +14,10 @@
 //! ```
 
 pub mod accept;
+pub mod allowance;
 pub mod batched_wake;
 pub mod body;
+pub mod http2;
 pub mod open_files;
 pub mod timeouts;
 pub mod tls;

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::time::{Interval, interval};
 
 use crate::config::HttpLimits;
 use kv_client::stream::Stream;
@@ -22,6 +23,11 @@ const HEAD: u8 = 1;
 const BUSY: u8 = 2;
 /// The connection is closing. Data that the client still sends is read and discarded.
 const DISCARDING: u8 = 3;
+/// A response is being sent that only ends when the client closes the connection.
+const ENDLESS: u8 = 4;
+
+/// How the preface of HTTP/2 begins. No method of HTTP/1.1 does.
+const HTTP2_BEGIN: &[u8] = b"PRI";
 
 /// How long, and for how many bytes, a closing connection discards data. A response such as 413 can
 /// be sent before the whole request has arrived. Closing the socket while there is unread data
@@ -80,6 +86,11 @@ impl PhaseTimer {
         self.body_may_be_unread.store(true, Ordering::Relaxed);
     }
 
+    /// Called when a response begins that only ends when the client closes the connection.
+    pub fn endless_response_started(&self) {
+        self.phase.store(ENDLESS, Ordering::Relaxed);
+    }
+
     /// Called when hyper has taken the whole response, or has dropped it. What the socket has not
     /// accepted yet is subject to `write_timeout`.
     pub fn response_sent(&self) {
@@ -123,17 +134,33 @@ impl PhaseTimer {
     }
 }
 
+/// When the timeouts are checked. A connection may exceed them by this interval.
+pub fn check_interval(limits: &HttpLimits) -> Interval {
+    let shortest = limits.head_timeout.min(limits.idle_timeout).min(limits.write_timeout);
+    interval((shortest / 4).max(Duration::from_millis(10)))
+}
+
 /// A socket that updates the timer of its connection.
 #[derive(Debug)]
 pub struct TimedStream {
     stream: Stream,
     timer: Arc<PhaseTimer>,
+    /// The first bytes of the connection, until they are read again.
+    first: Vec<u8>,
     discarded: usize,
 }
 
 impl TimedStream {
     pub fn new(stream: Stream, timer: Arc<PhaseTimer>) -> TimedStream {
-        TimedStream { stream, timer, discarded: 0 }
+        TimedStream { stream, timer, first: Vec::new(), discarded: 0 }
+    }
+
+    /// Waits for the first bytes, which show the protocol. Later reads return them again.
+    pub async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut first = vec![0; HTTP2_BEGIN.len()];
+        self.read_exact(&mut first).await?;
+        self.first = first;
+        Ok(self.first == HTTP2_BEGIN)
     }
 
     /// Returns the socket, for a connection that was upgraded and does not use HTTP any more.
@@ -148,6 +175,11 @@ impl AsyncRead for TimedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.first.is_empty() {
+            let length = self.first.len().min(buf.remaining());
+            buf.put_slice(self.first.drain(..length).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if before < buf.filled().len() {
@@ -183,6 +215,13 @@ impl AsyncWrite for TimedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper does not read while it waits for more of a response, but it flushes. Without this, it would
+        // only notice at its next write that the client has left.
+        if self.timer.phase.load(Ordering::Relaxed) == ENDLESS
+            && Pin::new(&mut self.stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

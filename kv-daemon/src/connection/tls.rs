@@ -228,5 +228,9 @@ fn server_config(
     let config = builder.with_single_cert(certificates, key);
     let mut config = config.map_err(|error| format!("{}: {error}", own.certificate.display()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
+    if protocol == HTTP {
+        // Clients of gRPC offer nothing else. Those that offer both get the first.
+        config.alpn_protocols.push(b"h2".to_vec());
+    }
     Ok(config)
 }

@@ -1,4 +1,7 @@
 //! The APIs for clients. Each translates its requests for `kv-service`, which decides where a
-//! request is served.
+//! request is served. `access` and `shared` are used by both.
 
+pub mod access;
+pub mod etcd;
 pub mod http;
+pub mod shared;

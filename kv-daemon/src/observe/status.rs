@@ -35,6 +35,8 @@ pub struct Health {
     revision: u64,
     version: &'static str,
     uptime_s: u64,
+    /// `true` or `false` as text, for programs that were written for etcd.
+    health: String,
 }
 
 impl Health {
@@ -56,6 +58,7 @@ pub struct Check {
 pub fn health(node: &KvNode) -> Health {
     let problem = checks(node).into_iter().find_map(|check| check.fault);
     let mut health = Health {
+        health: problem.is_none().to_string(),
         status: problem.unwrap_or_else(|| "ok".to_owned()),
         warning: node.quota.warning(),
         id: node.me.name.clone(),

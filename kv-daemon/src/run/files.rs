@@ -9,7 +9,7 @@ use super::exit::Exit;
 use crate::config::Config;
 use crate::connection::tls::{ConnectionSecurity, peer_tls};
 use crate::data_files::DataFiles;
-use crate::front::http::access::Tokens;
+use crate::front::access::Tokens;
 use crate::sharding::initial_map::InitialMap;
 
 /// What the files contain. `--restore` names one too, but it may be large, and is read later.

@@ -9,12 +9,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
 
+use super::signal::Signal;
 use kv_service::key_range::KeyRange;
 
 /// The watches of one key or prefix, each with its number.
-type Watchers = Vec<(u64, Arc<Notify>)>;
+type Watchers = Vec<(u64, Arc<Signal>)>;
 
 #[derive(Debug, Default)]
 pub struct Interests {
@@ -23,7 +23,7 @@ pub struct Interests {
 }
 
 impl Interests {
-    pub fn add(&mut self, range: &KeyRange, number: u64, wake: Arc<Notify>) {
+    pub fn add(&mut self, range: &KeyRange, number: u64, wake: Arc<Signal>) {
         let watchers = match range.single_key() {
             Some(key) => self.keys.entry(key.clone()).or_default(),
             None => {
@@ -53,9 +53,9 @@ impl Interests {
         }
     }
 
-    /// Wakes the watches whose range may contain this key.
-    pub fn wake(&self, key: &[u8]) {
-        let wake = |watchers: &Watchers| watchers.iter().for_each(|(_, wake)| wake.notify_one());
+    /// Wakes the watches whose range may contain this key, which has changed at `revision` or later.
+    pub fn wake(&self, key: &[u8], revision: u64) {
+        let wake = |watchers: &Watchers| watchers.iter().for_each(|(_, wake)| wake.raise(revision));
         if let Some(watchers) = self.keys.get(key) {
             wake(watchers);
         }
@@ -76,7 +76,7 @@ impl Interests {
 
     pub fn wake_all(&self) {
         for (_, wake) in self.keys.values().chain(self.prefixes.values()).flatten() {
-            wake.notify_one();
+            wake.raise(0);
         }
     }
 }
@@ -88,22 +88,22 @@ mod tests {
 
     use super::*;
 
-    fn was_woken(wake: &Notify) -> bool {
-        wake.notified().now_or_never().is_some()
+    fn was_woken(wake: &Signal) -> bool {
+        wake.raised().now_or_never().is_some()
     }
 
     #[test]
     fn a_watch_of_a_key_is_not_woken_by_longer_keys() {
         let mut interests = Interests::default();
-        let wake = Arc::new(Notify::new());
+        let wake = Arc::new(Signal::default());
         let range = KeyRange::of_key(b"a");
         interests.add(&range, 1, Arc::clone(&wake));
-        interests.wake(b"ab");
+        interests.wake(b"ab", 1);
         assert!(!was_woken(&wake));
-        interests.wake(b"a");
+        interests.wake(b"a", 1);
         assert!(was_woken(&wake));
         interests.remove(&range, 1);
-        interests.wake(b"a");
+        interests.wake(b"a", 1);
         assert!(!was_woken(&wake) && interests.keys.is_empty());
     }
 
@@ -122,14 +122,14 @@ mod tests {
             let watches: Vec<_> = (0..)
                 .zip(ranges)
                 .map(|(number, (start, end))| {
-                    let (range, wake) = (KeyRange { start, end }, Arc::new(Notify::new()));
+                    let (range, wake) = (KeyRange { start, end }, Arc::new(Signal::default()));
                     interests.add(&range, number, Arc::clone(&wake));
                     (range, wake)
                 })
                 .collect();
             let removed = removed.index(watches.len());
             interests.remove(&watches[removed].0, removed as u64);
-            interests.wake(&key);
+            interests.wake(&key, 1);
             for (number, (range, wake)) in watches.iter().enumerate() {
                 let woken = was_woken(wake);
                 if number == removed {

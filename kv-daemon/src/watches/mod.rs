@@ -6,18 +6,22 @@
 //! a write one atomic load.
 
 mod interests;
+mod signal;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use tokio::sync::Notify;
 
 use self::interests::Interests;
+use self::signal::Signal;
 use crate::node::{KvNode, Serving};
 use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
+use kv_service::request::{Event, EventId};
+use kv_service::store::Compacted;
+use kv_service::store::shared::SharedStore;
+use kv_service::watch::Watch;
 
 /// How many changes are looked at under one lock of the store.
 const CHANGES_PER_STEP: usize = 1000;
@@ -47,7 +51,7 @@ pub struct OpenWatch {
     number: u64,
     /// The value of `ended` when it began.
     ended: u64,
-    wake: Arc<Notify>,
+    wake: Arc<Signal>,
 }
 
 impl Watches {
@@ -78,7 +82,7 @@ impl OpenWatch {
     pub fn new(node: Arc<KvNode>, range: KeyRange) -> OpenWatch {
         let watches = &node.watches;
         let number = watches.last_number.fetch_add(1, Ordering::Relaxed);
-        let (wake, ended) = (Arc::new(Notify::new()), watches.ended.load(Ordering::Relaxed));
+        let (wake, ended) = (Arc::default(), watches.ended.load(Ordering::Relaxed));
         watches.lock().add(&range, number, Arc::clone(&wake));
         watches.count.fetch_add(1, Ordering::Relaxed);
         OpenWatch { node, range, number, ended, wake }
@@ -90,21 +94,26 @@ impl OpenWatch {
 
     /// Waits until a key of the range may have changed, or the watch has ended.
     pub async fn changed(&self) {
-        self.wake.notified().await;
+        self.wake.raised().await;
     }
 
-    /// A position before which the range has no change that was not read yet; `None` if there may
-    /// be one.
-    pub fn quiet_until(&self) -> Option<EventId> {
+    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other keys, so
+    /// it does not matter if those are forgotten. If it has more to read afterwards, it is woken.
+    pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
         // This must be read first, because it is increased after the watches were woken.
-        let revision = self.node.watches.woken_up_to.load(Ordering::Acquire);
-        match self.wake.notified().now_or_never() {
-            None => Some(EventId { revision: revision + 1, number: 0 }),
-            Some(()) => {
-                self.wake.notify_one();
-                None
-            }
+        let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
+        watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
+        let events = watch.read(store);
+        if watch.next().revision <= store.revision() {
+            self.wake.raise(0);
         }
+        events
+    }
+
+    /// Sets a watch back, to read the events from this revision on again later.
+    pub fn rewind(&self, watch: &mut Watch, revision: u64) {
+        *watch = Watch::from(self.range.clone(), EventId { revision, number: 0 });
+        self.wake.raise(0);
     }
 
     /// Whether the client has to continue on another node.
@@ -153,7 +162,8 @@ pub async fn run(node: Arc<KvNode>) {
 fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> EventId {
     loop {
         let (store, interests) = (&serving.store, node.watches.lock());
-        let visited = store.visit_changes(next, CHANGES_PER_STEP, |key| interests.wake(key));
+        let visited =
+            store.visit_changes(next, CHANGES_PER_STEP, |key| interests.wake(key, next.revision));
         match visited {
             Ok(after) if after.revision <= store.revision() => next = after,
             Ok(after) => return after,

@@ -47,7 +47,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/livez", "-"),
     ("GET", "/readyz", "-"),
     ("GET", "/metrics", "r"),
-    ("GET", "/version", "r"),
+    ("GET", "/version", "-"),
     ("GET", "/openapi.json", "r"),
     ("GET", "/config", "a"),
     ("GET", "/cluster/status", "r"),

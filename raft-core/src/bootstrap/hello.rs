@@ -9,7 +9,7 @@ use super::hex_id;
 
 /// The version of the protocol between nodes. It is increased whenever older nodes would
 /// misinterpret a message.
-pub const PROTOCOL: u32 = 2;
+pub const PROTOCOL: u32 = 3;
 
 /// Limits for what an answer may contain, because anybody can answer.
 const ADDRESS_BYTES_MAX: usize = 300;

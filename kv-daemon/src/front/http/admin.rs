@@ -158,6 +158,7 @@ pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, Refuse
     let mut text = Text::default();
     metrics::write(context.node, &mut text);
     context.api.metrics.write(&mut text);
+    context.api.shared.etcd_calls.write(&mut text);
     Ok(reply::with_type(StatusCode::OK, &reply::PROMETHEUS, text.finish()))
 }
 
@@ -169,6 +170,11 @@ pub async fn config(mut context: RequestContext<'_>) -> Result<Response, Refused
 
 pub async fn version(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let version = json!({ "name": env!("CARGO_PKG_NAME"), "version": env!("CARGO_PKG_VERSION") });
+    let version = json!({
+        "name": env!("CARGO_PKG_NAME"),
+        "version": env!("CARGO_PKG_VERSION"),
+        "etcdserver": kv_proto::ETCD_VERSION,
+        "etcdcluster": kv_proto::ETCD_CLUSTER_VERSION,
+    });
     Ok(reply::json(StatusCode::OK, &version, context.pretty))
 }

@@ -8,10 +8,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use warp::http::StatusCode;
 
-use super::access::Role;
 use super::keys::{SMALL_VALUE_BYTES_MAX, ask_in_background};
 use super::reply::{self, Problem, Response};
 use super::request::{Refused, RequestContext, bad_param, internal, parse_json};
+use crate::front::access::Role;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Condition, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Record, Request,
@@ -42,7 +42,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         true => value_of(&body.bytes, &key)?,
         false => {
             let (json, key) = (body.bytes.clone(), key.clone());
-            context.api.in_background(async move { value_of(&json, &key) }).await?
+            context.api.shared.in_background(async move { value_of(&json, &key) }).await?
         }
     };
     let condition = Condition { retry_key, ..Condition::default() };

@@ -5,19 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
 use hyper::body::Body as _;
-use warp::http::header::{ALLOW, CONTENT_TYPE};
+use warp::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use warp::{Filter, Rejection};
 
-use super::access::{Access, Role};
 use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
 use super::routes::{self, Needed, Route};
-use crate::connection::body::BodyStream;
+use crate::connection::body::{BodyStream, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES};
+use crate::front::access::{Access, Role, audit};
 use kv_client::headers::{EPOCH, REVISION, SERVED_BY};
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
@@ -26,7 +25,7 @@ use kv_service::units::parse_duration;
 /// The longest `?timeout=`. A higher limit would keep abandoned requests in memory for longer.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The warp filter for the requests of clients. An earlier filter handles those of other nodes.
+/// The warp filter for the requests of clients.
 pub fn client_filter(
     api: Arc<HttpApi>,
 ) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
@@ -54,11 +53,6 @@ pub fn client_filter(
         )
 }
 
-/// The bytes of a piece of a body, without copying them.
-fn into_bytes(mut piece: impl Buf) -> Bytes {
-    piece.copy_to_bytes(piece.remaining())
-}
-
 async fn answer<'a>(
     api: &'a Arc<HttpApi>,
     method: &'a Method,
@@ -84,12 +78,13 @@ async fn answer<'a>(
             let outcome = if is_bug { Outcome::Unknown } else { Outcome::NotApplied };
             problem.outcome.get_or_insert(outcome);
         }
-        problem.into_response(&ProblemContext::of(&api.node), pretty)
+        problem.into_response(&ProblemContext::of(&api.shared.node), pretty)
     });
     if let (Some((route, _)), Some(caller)) = (found, caller)
         && is_audited(route, method)
     {
-        audit((method, path, query), caller, client.as_deref(), response.status());
+        let (mark, status) = (if query.is_empty() { "" } else { "?" }, response.status());
+        audit(caller, client.as_deref(), format_args!("{method} {path}{mark}{query}: {status}"));
     }
     api.metrics.record(found.map(|(route, _)| route), method, response.status(), start.elapsed());
     add_headers(api, response.headers_mut());
@@ -123,7 +118,7 @@ fn dispatch<'a>(
         authorize(api, route.needed(method.as_str()), caller, headers, client)?;
     }
     // This is checked only when a request arrives. Requests in progress are completed.
-    if route.accesses_keys && api.node.is_stopping() {
+    if route.accesses_keys && api.shared.node.is_stopping() {
         return Err(Failure::without_outcome(Reason::ShuttingDown).into());
     }
     let Some(handler) = route.handler(method.as_str()) else {
@@ -138,7 +133,7 @@ fn dispatch<'a>(
     let mut params = Params::parse(query)?;
     *pretty = params.take_flag("pretty")?;
     let deadline = start + timeout(route, &mut params)?;
-    let node = &*api.node;
+    let node = &*api.shared.node;
     let pretty = *pretty;
     let has_only_common_headers = has_only_common_headers(headers);
     let context = RequestContext {
@@ -169,28 +164,17 @@ fn authorize(
         let (title, detail) = ONLY_FOR_NODES;
         return Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail));
     }
-    let Some(tokens) = api.tokens.as_ref().filter(|_| !caller.is_node) else { return Ok(()) };
+    let Some(tokens) = api.shared.tokens.as_ref().filter(|_| !caller.is_node) else {
+        return Ok(());
+    };
     let Needed::Role(role) = needed else { return Ok(()) };
-    client.insert(tokens.get().authenticate(headers)?).check_role(role)
+    Ok(client.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
 }
 
 /// Whether a request needs an administrator, or deletes a range of keys.
 fn is_audited(route: &Route, method: &Method) -> bool {
     route.needed(method.as_str()) == Needed::Role(Role::Admin)
         || (*method == Method::DELETE && route.path == "/kv")
-}
-
-/// Logs who has sent a request, and the answer.
-fn audit(
-    (method, path, query): (&Method, &str, &str),
-    caller: Caller,
-    client: Option<&Access>,
-    status: StatusCode,
-) {
-    let unnamed = if caller.is_node { "a node" } else { "somebody" };
-    let who = client.map_or(unnamed, |client| &client.name);
-    let (address, mark) = (caller.address.ip(), if query.is_empty() { "" } else { "?" });
-    log::info!(target: "audit", "{who} at {address}: {method} {path}{mark}{query}: {status}");
 }
 
 /// Reserves memory for a large response, because the client may take long to read it. The answer to
@@ -202,7 +186,7 @@ fn reserve_memory(
 ) -> Result<Response, Refused> {
     if response.headers().get(CONTENT_TYPE) == Some(&reply::JSON) {
         let bytes = response.body().size_hint().lower();
-        let memory = match api.response_budget.reserve(bytes) {
+        let memory = match api.shared.response_budget.reserve(bytes) {
             Ok(memory) => memory,
             Err(_) if matches!(*method, Method::GET | Method::HEAD) => {
                 return Err(Problem::too_many_responses());
@@ -230,9 +214,9 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
 /// The headers that every response carries.
 fn add_headers(api: &HttpApi, headers: &mut HeaderMap) {
     if !headers.contains_key(&REVISION) {
-        headers.insert(&REVISION, HeaderValue::from(api.node.revision()));
+        headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
-    if let Some(epoch) = api.node.serving().and_then(|serving| serving.store.map_epoch()) {
+    if let Some(epoch) = api.shared.node.serving().and_then(|serving| serving.store.map_epoch()) {
         headers.insert(&EPOCH, HeaderValue::from(epoch));
     }
     headers.insert(&SERVED_BY, api.served_by.clone());

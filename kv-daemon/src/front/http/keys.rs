@@ -11,7 +11,7 @@ use serde_json::{Map, json};
 use warp::http::header::{ACCEPT, ETAG, HeaderName, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
-use crate::front::http::access::Role;
+use crate::front::access::Role;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param, internal};
@@ -106,8 +106,8 @@ pub fn ask_in_background(
     request: Request,
     origin: RequestOrigin,
 ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
-    let (node, deadline) = (Arc::clone(&context.api.node), context.deadline);
-    context.api.in_background(async move { node.ask(request, deadline, origin).await })
+    let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
+    context.api.shared.in_background(async move { node.ask(request, deadline, origin).await })
 }
 
 /// `PUT /kv/{key}`: the body is the value, whatever its content type.

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use carp::Ownership;
@@ -15,7 +14,7 @@ use warp::http::{HeaderValue, StatusCode};
 use super::keys::{accepts, add_freshness, ask_in_background, read_level};
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext, bad_param, internal};
-use crate::node::{KvNode, RequestOrigin};
+use crate::node::KvNode;
 use crate::sharding::scatter;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::json::transaction::LIST_ITEMS_DEFAULT;
@@ -25,7 +24,6 @@ use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
     Request,
 };
-use kv_service::store::Store;
 use kv_service::store::command::{Command, Keys, Operation};
 use kv_service::store::folders::FolderPage;
 
@@ -93,7 +91,7 @@ async fn folder(
     separator: u8,
     level: ReadLevel,
 ) -> Result<Response, Refused> {
-    let store = view(context.node, context.deadline, level).await?;
+    let store = context.api.shared.view(context.deadline, level).await?;
     let FolderPage { items, next } = store.folder(&query, separator);
     let with_value = query.shape == ListShape::Items;
     let item = |(key, record): &(Bytes, Option<_>)| match record {
@@ -126,7 +124,7 @@ async fn lines(
     // The view keeps deleted values in memory until the last line is sent.
     let permit = Arc::clone(&context.api.long_reads).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
-    let store = view(context.node, context.deadline, level).await?;
+    let store = context.api.shared.view(context.deadline, level).await?;
     let revision = store.revision();
     let rest = Some((query, limit.unwrap_or(u64::MAX)));
     let parts = stream::unfold((store, rest, permit), |(store, rest, permit)| async move {
@@ -155,15 +153,6 @@ async fn lines(
     }
     add_freshness(context.node, response.headers_mut(), level, revision);
     Ok(response)
-}
-
-/// A view of the store as it is now, which later writes do not change. It has every write that was
-/// acknowledged before, unless `level` allows a stale one.
-pub async fn view(node: &KvNode, deadline: Instant, level: ReadLevel) -> Result<Store, Refused> {
-    let query = ListQuery { shape: ListShape::Count, limit: 1, ..ListQuery::default() };
-    let request = Request::List { query, revision: None, level };
-    node.ask(request, deadline, RequestOrigin::default()).await?;
-    Ok(node.require_serving().map_err(Failure::without_outcome)?.store.view())
 }
 
 /// `DELETE /kv?prefix=`: deletes the keys of a range, of this cluster or, with `?scatter`, of all

@@ -1,6 +1,5 @@
 //! The HTTP API: from a connection to a handler and back.
 
-pub mod access;
 pub mod admin;
 mod api_v1;
 mod backup;

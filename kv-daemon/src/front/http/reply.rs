@@ -12,6 +12,7 @@ use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
 
 use crate::connection::body::BodyFault;
+use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
 use kv_service::params::{BadParam, KeyFault};
@@ -452,6 +453,20 @@ impl From<BodyFault> for Box<Problem> {
                 Problem::invalid("The body is incomplete, or has an invalid chunk.")
             }
         }
+    }
+}
+
+impl From<Denied> for Box<Problem> {
+    fn from(denied: Denied) -> Box<Problem> {
+        let detail = match denied {
+            Denied::NoToken => "Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN.",
+            Denied::UnknownToken => "The token is not known.",
+            Denied::Forbidden(detail) => {
+                let title = "this token does not allow that";
+                return Problem::new(StatusCode::FORBIDDEN, "denied", title, detail);
+            }
+        };
+        Problem::new(StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed", detail)
     }
 }
 

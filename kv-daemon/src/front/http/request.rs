@@ -7,22 +7,19 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use warp::http::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT,
 };
 use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use super::access::{Access, Role, Tokens, unauthorized};
 use super::condition;
 use super::metrics::HttpMetrics;
 use super::reply::Problem;
-use crate::config::HttpLimits;
-use crate::connection::body::{self, Body, BodyStream, Budget};
-use crate::connection::workers::spawn_on;
+use crate::connection::body::{self, Body, BodyStream};
+use crate::front::access::{Access, Role};
+use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin, Serving};
-use kv_client::from_files::FromFiles;
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
@@ -31,31 +28,19 @@ use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
 /// What a handler returns instead of a response. Boxed, because it is large and rare.
 pub type Refused = Box<Problem>;
 
-/// How many lists as lines may be sent at a time, and how many backups.
+/// How many lists as lines may be sent at a time.
 const LONG_READS_MAX: usize = 4;
 
-/// The state that all requests share.
+/// The state that all requests of this API share.
 pub struct HttpApi {
-    pub node: Arc<KvNode>,
-    pub limits: HttpLimits,
-    /// Limits the memory of all large uploads together.
-    pub body_budget: Budget,
-    /// Limits the memory of all large JSON responses together. Raw values do not count, because the
-    /// store shares them.
-    pub response_budget: Budget,
-    /// Limits lists as lines. Each holds a view of the store, which keeps deleted
-    /// values in memory until everything is sent.
+    pub shared: Arc<Shared>,
+    /// Limits lists as lines. Each holds a view of the store, which keeps deleted values in memory until
+    /// everything is sent.
     pub long_reads: Arc<Semaphore>,
-    /// The same for backups, so that slow readers of lists cannot prevent one.
-    pub backups: Arc<Semaphore>,
-    /// The tokens of clients; `None`: they need none.
-    pub tokens: Option<FromFiles<Tokens>>,
     /// Requests by route, method and status.
     pub metrics: HttpMetrics,
     /// The name of the node, for the header `KV-Served-By`.
     pub served_by: HeaderValue,
-    /// For work that would delay other connections of a thread, or the messages of other nodes.
-    background: Handle,
 }
 
 pub struct RequestContext<'a> {
@@ -80,43 +65,12 @@ pub struct RequestContext<'a> {
 }
 
 impl HttpApi {
-    /// Call this on a runtime that serves no connections, because requests that take long will run
-    /// on it.
-    pub fn new(
-        node: Arc<KvNode>,
-        limits: HttpLimits,
-        tokens: Option<FromFiles<Tokens>>,
-    ) -> HttpApi {
+    pub fn new(shared: Arc<Shared>) -> HttpApi {
         // A name is made of letters, digits, dots, dashes and underscores (`config`).
         let served_by =
-            HeaderValue::from_str(&node.me.name).unwrap_or(HeaderValue::from_static("?"));
-        let body_budget = Budget::new(limits.bodies_bytes_max);
-        HttpApi {
-            node,
-            response_budget: Budget::new(limits.bodies_bytes_max),
-            limits,
-            body_budget,
-            long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
-            backups: Arc::new(Semaphore::new(LONG_READS_MAX)),
-            tokens,
-            metrics: HttpMetrics::default(),
-            served_by,
-            background: Handle::current(),
-        }
-    }
-
-    /// Whether the token of a request was removed or changed since the request began.
-    pub fn is_revoked(&self, access: Option<&Access>) -> bool {
-        self.tokens.as_ref().zip(access).is_some_and(|(tokens, it)| !tokens.get().contains(it))
-    }
-
-    /// Carries out work that takes long on a thread that serves no connections.
-    pub fn in_background<F>(&self, work: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>>
-    where
-        F: Future<Output: Send> + Send + 'static,
-    {
-        let background = self.background.clone();
-        Box::pin(async move { spawn_on(&background, work).await })
+            HeaderValue::from_str(&shared.node.me.name).unwrap_or(HeaderValue::from_static("?"));
+        let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));
+        HttpApi { shared, long_reads, metrics: HttpMetrics::default(), served_by }
     }
 }
 
@@ -127,19 +81,19 @@ impl<'a> RequestContext<'a> {
 
     /// Refuses a request that the client may not send.
     pub fn allow(&self, request: &Request) -> Result<(), Refused> {
-        self.access.as_ref().map_or(Ok(()), |access| access.check(request))
+        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check(request)?))
     }
 
     /// Refuses to read or write a key that the client may not use, before its value is read.
     pub fn allow_key(&self, key: &Bytes, needed: Role) -> Result<(), Refused> {
         let Some(access) = &self.access else { return Ok(()) };
         access.check_role(needed)?;
-        access.check_range(&KeyRange::of_key(key))
+        Ok(access.check_range(&KeyRange::of_key(key))?)
     }
 
     /// Refuses to read keys that the client may not use.
     pub fn allow_range(&self, range: &KeyRange) -> Result<(), Refused> {
-        self.access.as_ref().map_or(Ok(()), |access| access.check_range(range))
+        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_range(range)?))
     }
 
     /// The parts of the node that exist once the Raft node has started.
@@ -173,14 +127,12 @@ impl<'a> RequestContext<'a> {
             self.body_stream.as_mut(),
             self.headers,
             bytes_max,
-            self.api.limits.body_timeout,
-            &self.api.body_budget,
+            self.api.shared.limits.body_timeout,
+            &self.api.shared.body_budget,
         );
         let body = read.await?;
         // A body can take hours to arrive.
-        if self.api.is_revoked(self.access.as_deref()) {
-            return Err(unauthorized("The token was removed or changed."));
-        }
+        self.api.shared.check_token(self.access.as_deref())?;
         self.deadline += body.took;
         Ok(body)
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use warp::http::{HeaderValue, StatusCode};
 
-use super::access::Role;
 use super::dispatch::TIMEOUT_MAX;
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext};
@@ -17,6 +16,7 @@ use super::sharding::{ask, change, show};
 use super::{
     admin, api_v1, backup, digest, keys, leases, lists, members, openapi, transaction, watch,
 };
+use crate::front::access::Role;
 use crate::observe::status;
 
 /// What a handler returns. Boxed, so that the future of a request is small and all handlers have
@@ -234,7 +234,8 @@ pub static ROUTES: &[Route] = &[
     Route::new("/config", "the settings", &[("GET", |it| Box::pin(admin::config(it)))])
         .users(Users::Admins),
     Route::new("/metrics", "for Prometheus", &[("GET", |it| Box::pin(admin::metrics(it)))]),
-    Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))]),
+    Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))])
+        .users(Users::Everybody),
 ];
 
 /// The route of a path without its query, and the part that matches `{...}`, still percent-encoded.

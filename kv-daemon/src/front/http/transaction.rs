@@ -7,9 +7,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::access::Access;
 use super::reply::{self, Problem, Response};
 use super::request::{Refused, RequestContext, internal};
+use crate::front::access::Access;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::REVISION;
 use kv_client::json::transaction::parse;
@@ -27,13 +27,13 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, Refuse
     // In JSON, base64 and escaped characters need more bytes than in the log.
     let bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.body(bytes_max).await?;
-    let (node, json) = (Arc::clone(&context.api.node), body.bytes.clone());
+    let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
     let asked = (context.access.clone(), retry_key, origin);
     let answer = answer(node, json, asked, context.deadline, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
         return Box::pin(answer).await;
     }
-    context.api.in_background(answer).await
+    context.api.shared.in_background(answer).await
 }
 
 async fn answer(

@@ -15,11 +15,11 @@ use warp::Reply;
 use warp::http::{HeaderName, HeaderValue};
 use warp::sse;
 
-use super::access::Access;
 use super::lists::key_range;
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, Refused, RequestContext, bad_param};
 use crate::connection::body::ReservedMemory;
+use crate::front::access::Access;
 use crate::node::Serving;
 use crate::watches::OpenWatch;
 use kv_client::headers::{REVISION, position_after};
@@ -36,7 +36,7 @@ use kv_service::watch::Watch;
 /// something also shows whether the connection still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often a watch without events moves on, so that its position is never forgotten.
+/// How often a watch without events checks its token, and whether to report its progress.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest `?wait=`.
@@ -73,10 +73,10 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
         (None, Some(revision)) => EventId { revision, number: 0 },
         (None, None) => EventId { revision: serving.store.revision() + 1, number: 0 },
     };
-    let open = OpenWatch::new(Arc::clone(&context.api.node), range.clone());
+    let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     // The first events are read here, so that a position that is too old is answered with 410.
     let mut watch = Watch::from(range, next);
-    let ready = watch.read(&serving.store).map_err(compacted)?.into();
+    let ready = open.read(&mut watch, &serving.store).map_err(compacted)?.into();
     let events = Events {
         api: Arc::clone(context.api),
         access: context.access.clone(),
@@ -113,7 +113,7 @@ pub async fn wait_for_change(
     let (range, begin) = (KeyRange::of_key(key), Instant::now());
     let serving = context.serving()?;
     refuse_elsewhere(serving, &range)?;
-    let open = OpenWatch::new(Arc::clone(&context.api.node), range.clone());
+    let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     let (record, now) = serving.store.get(key).unwrap_or_default();
     let after = match record {
         Some(record) if index < record.mod_revision => return Ok(()),
@@ -123,17 +123,16 @@ pub async fn wait_for_change(
     };
     let mut watch = Watch::from(range, EventId { revision: after.saturating_add(1), number: 0 });
     // A position that is too old is a reason to answer at once.
-    while watch.read(&serving.store).is_ok_and(|events| events.is_empty()) && !open.has_ended() {
+    while open.read(&mut watch, &serving.store).is_ok_and(|events| events.is_empty())
+        && !open.has_ended()
+    {
         if watch.next().revision <= serving.store.revision() {
             tokio::task::yield_now().await;
         } else if tokio::time::timeout_at((begin + wait).into(), open.changed()).await.is_err() {
             break;
         }
     }
-    // The token may have been removed or changed in the meantime.
-    if let (Some(tokens), Some(_)) = (&context.api.tokens, &context.access) {
-        tokens.get().authenticate(context.headers)?.check_range(watch.range())?;
-    }
+    context.api.shared.check_token(context.access.as_deref())?;
     context.deadline += begin.elapsed();
     Ok(())
 }
@@ -178,14 +177,14 @@ impl Events {
         }
         let progress_at = Instant::now() + PROGRESS_INTERVAL;
         loop {
-            if self.api.is_revoked(self.access.as_deref()) {
+            if self.api.shared.check_token(self.access.as_deref()).is_err() {
                 return None;
             }
             if let Some(event) = self.ready.pop_front() {
                 return Some((self.render(&event).await, Some(self)));
             }
             let store = &self.open.node().serving()?.store;
-            match self.watch.read(store) {
+            match self.open.read(&mut self.watch, store) {
                 Ok(events) if !events.is_empty() => self.ready = events.into(),
                 // Also while changes of other keys wake this watch again and again.
                 Ok(_) if progress_at <= Instant::now() => {
@@ -197,12 +196,7 @@ impl Events {
                 }
                 Ok(_) if self.open.has_ended() => return None,
                 Ok(_) => {
-                    let changed = self.open.changed();
-                    if tokio::time::timeout(QUIET_INTERVAL, changed).await.is_err()
-                        && let Some(next) = self.open.quiet_until()
-                    {
-                        self.watch.skip_to(next);
-                    }
+                    let _ = tokio::time::timeout(QUIET_INTERVAL, self.open.changed()).await;
                 }
                 Err(Compacted { oldest }) => {
                     let data = json!({ "oldest_revision": oldest }).to_string();
@@ -216,7 +210,7 @@ impl Events {
         let length = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
         let bytes = length(&event.record) + length(&event.previous);
         self.memory = loop {
-            match self.api.response_budget.reserve(bytes as u64) {
+            match self.api.shared.response_budget.reserve(bytes as u64) {
                 Ok(memory) => break memory,
                 Err(_) => tokio::time::sleep(MEMORY_INTERVAL).await,
             }

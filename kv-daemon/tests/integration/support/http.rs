@@ -149,11 +149,9 @@ impl Connection {
         let mut body = Vec::new();
         if headers.get("transfer-encoding").is_some_and(|coding| coding == "chunked") {
             loop {
-                let line = self.read_line()?;
-                let length = u64::from_str_radix(&line, 16).map_err(|_| malformed(&line))?;
-                self.read_exactly(length, &mut body)?;
-                self.read_line()?;
-                if length == 0 {
+                let chunk = self.read_chunk()?;
+                body.extend(&chunk);
+                if chunk.is_empty() {
                     return Ok(body);
                 }
             }
@@ -161,6 +159,16 @@ impl Connection {
         let length = headers.get("content-length").map_or("0", String::as_str);
         self.read_exactly(length.parse().map_err(|_| malformed(length))?, &mut body)?;
         Ok(body)
+    }
+
+    /// The next chunk of a body; empty at its end.
+    pub fn read_chunk(&mut self) -> io::Result<Vec<u8>> {
+        let (line, mut chunk) = (self.read_line()?, Vec::new());
+        let length = u64::from_str_radix(&line, 16).map_err(|_| malformed(&line))?;
+        self.read_exactly(length, &mut chunk)?;
+        // The last chunk may have trailers.
+        while !self.read_line()?.is_empty() {}
+        Ok(chunk)
     }
 
     /// Whether the node has closed the connection while no request was in progress.

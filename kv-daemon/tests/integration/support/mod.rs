@@ -16,6 +16,7 @@
 pub mod cluster;
 pub mod daemon;
 pub mod dev;
+pub mod etcd;
 pub mod fake_server;
 pub mod files;
 #[cfg(target_os = "linux")]

@@ -5,6 +5,7 @@
 //! Random changes of a file with checksums only test the checksums. So the targets of such formats
 //! decode each input twice: as it is, and with correct lengths and checksums.
 
+pub mod etcd;
 pub mod files;
 pub mod messages;
 pub mod texts;
@@ -17,7 +18,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// The name of each target is also that of its folder in `corpora`.
-pub const TARGETS: [(&str, Target); 18] = [
+pub const TARGETS: [(&str, Target); 20] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
     ("requests", messages::requests),
@@ -36,6 +37,8 @@ pub const TARGETS: [(&str, Target); 18] = [
     ("query", texts::query),
     ("headers", texts::headers),
     ("bodies", texts::bodies),
+    ("etcd-grpc", etcd::grpc),
+    ("etcd-json", etcd::json),
 ];
 
 /// What a target may allocate for an input, all allocations together.

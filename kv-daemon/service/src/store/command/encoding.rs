@@ -19,7 +19,7 @@
 //! |---|---|
 //! | int | key length (1 to 4096), or 0 for a range |
 //! | n | a single key: the key |
-//! | int, n | a range: length of its start (0 to 4096), start |
+//! | int, n | a range: length of its start (0 to 4097), start |
 //! | int, n | a range: length of its end (0 to 4097), end |
 //!
 //! | compare | field |
@@ -71,8 +71,8 @@ use crate::store::query::{Query, SortBy};
 /// refused, because its compares would have other results now.
 pub(crate) const TRANSACTION: u8 = 10;
 
-/// The range of a single key ends with that key and a zero byte.
-const END_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+/// The start or end of a range can be just after a key: that key and a zero byte.
+const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// The first byte of a compaction.
 pub(crate) const COMPACT: u8 = 4;
@@ -207,7 +207,8 @@ impl Keys {
         if !key.is_empty() {
             return Ok(Keys::One(key));
         }
-        let (start, end) = (read_key_or_empty(reader)?, read_at_most(reader, END_BYTES_MAX)?);
+        let start = read_at_most(reader, BOUND_BYTES_MAX)?;
+        let end = read_at_most(reader, BOUND_BYTES_MAX)?;
         Ok(Keys::Range(KeyRange { start, end }))
     }
 }
@@ -480,8 +481,11 @@ fn put_key(out: &mut impl BufMut, key: &[u8]) {
 
 fn put_range(out: &mut impl BufMut, range: &KeyRange) {
     out.put_u8(0);
-    assert!(range.start.len() <= KEY_BYTES_MAX, "the start of a range is at most 4096 bytes long");
-    assert!(range.end.len() <= END_BYTES_MAX, "the end of a range is at most 4097 bytes long");
+    assert!(
+        range.start.len() <= BOUND_BYTES_MAX,
+        "the start of a range is at most 4097 bytes long"
+    );
+    assert!(range.end.len() <= BOUND_BYTES_MAX, "the end of a range is at most 4097 bytes long");
     put_bytes(out, &range.start);
     put_bytes(out, &range.end);
 }

@@ -39,12 +39,12 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if matches!(request, Request::SetMap { .. }) {
         return Err(wrong("shard maps are set with PUT /carp".to_owned()));
     }
-    let (node, deadline) = (Arc::clone(&context.api.node), Instant::now() + time_left);
+    let (node, deadline) = (Arc::clone(&context.api.shared.node), Instant::now() + time_left);
     let answer = async move {
         let result = node.ask(request, deadline, origin).await;
         add_checksum(&encode_result(&result))
     };
     // It may be a long list, and other nodes wait for this thread too.
-    let answer = context.api.in_background(answer).await;
+    let answer = context.api.shared.in_background(answer).await;
     Ok(reply::with_type(StatusCode::OK, &reply::BYTES, answer))
 }

@@ -4,17 +4,16 @@
 //! prefixes if the client may only use keys that begin with them. `kv token new` makes such lines.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use warp::http::header::AUTHORIZATION;
-use warp::http::{HeaderMap, StatusCode};
+use warp::http::HeaderValue;
 
-use super::reply::Problem;
-use super::request::Refused;
+use crate::connection::tls::Caller;
 use kv_client::from_files::FromFiles;
 use kv_client::token::{Credentials, check_prefixes};
 use kv_service::key_range::KeyRange;
@@ -31,6 +30,15 @@ pub enum Role {
     Write,
     /// Change the members and the shard map, and back up the whole store.
     Admin,
+}
+
+/// Why a client may not send a request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Denied {
+    NoToken,
+    UnknownToken,
+    /// The token does not allow it. The text says what is needed.
+    Forbidden(String),
 }
 
 /// The tokens of all clients, by their SHA-256.
@@ -88,16 +96,10 @@ impl Tokens {
         self.0.get(&access.digest).is_some_and(|current| **current == *access)
     }
 
-    /// Finds the client that sends a request: by `Authorization: Bearer TOKEN`, or by the name and
-    /// the token as a browser sends them (`Basic`).
-    pub fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<Access>, Refused> {
-        let Some(authorization) = headers.get(AUTHORIZATION) else {
-            return Err(unauthorized("Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN."));
-        };
-        let credentials = authorization.to_str().ok().and_then(Credentials::parse);
-        credentials
-            .and_then(|it| self.find(&it))
-            .ok_or_else(|| unauthorized("The token is not known."))
+    /// Finds the client that sends a request, by the header with its [`Credentials`].
+    pub fn authenticate(&self, header: Option<&HeaderValue>) -> Result<Arc<Access>, Denied> {
+        let credentials = header.ok_or(Denied::NoToken)?.to_str().ok().and_then(Credentials::parse);
+        credentials.and_then(|it| self.find(&it)).ok_or(Denied::UnknownToken)
     }
 
     pub fn find(&self, Credentials { name, token }: &Credentials) -> Option<Arc<Access>> {
@@ -115,17 +117,17 @@ impl Access {
         Bytes::copy_from_slice(&digest.finalize())
     }
 
-    pub fn check_role(&self, needed: Role) -> Result<(), Refused> {
+    pub fn check_role(&self, needed: Role) -> Result<(), Denied> {
         match needed <= self.role {
             true => Ok(()),
             false => {
                 let needed = format!("{needed:?}").to_lowercase();
-                Err(self.refused(format!("This needs the role `{needed}`.")))
+                Err(Denied::Forbidden(format!("This needs the role `{needed}`.")))
             }
         }
     }
 
-    pub fn check(&self, request: &Request) -> Result<(), Refused> {
+    pub fn check(&self, request: &Request) -> Result<(), Denied> {
         let is_renewal =
             matches!(request, Request::Lease { action: LeaseAction::Renew { .. }, .. });
         if request.is_write() || is_renewal {
@@ -141,7 +143,7 @@ impl Access {
             Request::List { query, .. } => self.check_range(&query.range),
             Request::Transaction { command, .. } => {
                 let command = Command::decode(command);
-                let command = command.map_err(|why| Problem::invalid(why.0))?;
+                let command = command.map_err(|why| Denied::Forbidden(why.0))?;
                 command.key_ranges().iter().try_for_each(|range| self.check_range(range))
             }
             Request::Lease {
@@ -150,14 +152,14 @@ impl Access {
             } => {
                 let why =
                     "A lease can have keys of others. Delete the keys; the lease ends by itself.";
-                Err(self.refused(why.to_owned()))
+                Err(Denied::Forbidden(why.to_owned()))
             }
             Request::Lease { .. } => Ok(()),
             Request::SetMap { .. } | Request::Compact { .. } => self.check_role(Role::Admin),
         }
     }
 
-    pub fn check_range(&self, range: &KeyRange) -> Result<(), Refused> {
+    pub fn check_range(&self, range: &KeyRange) -> Result<(), Denied> {
         let is_inside =
             |prefix: &Bytes| KeyRange::with_prefix(prefix).intersection(range.clone()) == *range;
         match self.prefixes.is_empty() || self.prefixes.iter().any(is_inside) {
@@ -165,18 +167,17 @@ impl Access {
             false => {
                 let names = self.prefixes.iter().map(|it| format!("`{}`", it.escape_ascii()));
                 let names: Vec<String> = names.collect();
-                Err(self.refused(format!("Only keys that begin with {}.", names.join(" or "))))
+                Err(Denied::Forbidden(format!("Only keys that begin with {}.", names.join(" or "))))
             }
         }
     }
-
-    fn refused(&self, detail: String) -> Refused {
-        Problem::new(StatusCode::FORBIDDEN, "denied", "this token does not allow that", detail)
-    }
 }
 
-pub fn unauthorized(detail: &str) -> Refused {
-    Problem::new(StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed", detail)
+/// Logs who has sent a request. `what` names the request and its result.
+pub fn audit(caller: Caller, client: Option<&Access>, what: fmt::Arguments<'_>) {
+    let unnamed = if caller.is_node { "a node" } else { "somebody" };
+    let who = client.map_or(unnamed, |client| &client.name);
+    log::info!(target: "audit", "{who} at {}: {what}", caller.address.ip());
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
@@ -197,27 +198,20 @@ mod tests {
         format!(r#"{{"name":"{name}","role":"{role}","sha256":"{digest}","prefixes":{prefixes}}}"#)
     }
 
-    fn with_authorization(value: &str) -> HeaderMap {
-        HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())])
-    }
-
     #[test]
     fn a_token_is_found_by_its_digest() {
         let text = format!("\n{}\n", line("web", "write", "secret", r#"["app/"]"#));
         let tokens = Tokens::parse(&text).unwrap();
-        let status = |headers: &HeaderMap| tokens.authenticate(headers).map_err(|it| it.status);
-        assert_eq!(status(&with_authorization("bearer secret")).unwrap().name, "web");
-        let basic = |text: &str| with_authorization(&format!("Basic {}", STANDARD.encode(text)));
-        assert_eq!(status(&basic("web:secret")).unwrap().name, "web");
-        for headers in [
-            HeaderMap::new(),
-            with_authorization("Bearer"),
-            with_authorization("Bearer Secret"),
-            with_authorization("Basic !"),
-            basic("other:secret"),
-            basic("secret"),
-        ] {
-            assert_eq!(status(&headers), Err(StatusCode::UNAUTHORIZED), "{headers:?}");
+        let find = |header: &str| tokens.authenticate(Some(&header.parse().unwrap()));
+        let basic = |text: &str| format!("Basic {}", STANDARD.encode(text));
+        for header in ["bearer secret", "secret", &basic("web:secret")] {
+            assert_eq!(find(header).unwrap().name, "web");
+        }
+        assert_eq!(tokens.authenticate(None), Err(Denied::NoToken));
+        for header in
+            ["Bearer", "Bearer Secret", "Basic !", &basic("other:secret"), &basic("secret")]
+        {
+            assert_eq!(find(header), Err(Denied::UnknownToken), "{header}");
         }
     }
 

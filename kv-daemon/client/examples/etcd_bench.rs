@@ -1,0 +1,101 @@
+//! Measures servers with etcd's API over gRPC, in turns: puts and linearizable gets of 64 clients, and the
+//! time from sending a put to receiving its event. Prints the medians of five rounds.
+//!
+//! `cargo run --release --example etcd_bench -- localhost:2379 localhost:8001`
+//!
+//! `CONNECTIONS` is how many connections the clients share. By default it is one, as in a program with
+//! one of etcd's libraries.
+
+#![allow(clippy::print_stdout, reason = "it prints what it measures")]
+
+use std::env;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_client::grpc::Channel;
+use kv_client::{Client, ServerUrl, Settings};
+use kv_proto::status::Status;
+use kv_proto::watch_request::RequestUnion;
+use kv_proto::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
+};
+use tokio::task::JoinSet;
+
+const CLIENTS: usize = 64;
+const KEYS_PER_CLIENT: usize = 100;
+const ROUNDS: usize = 5;
+const DURATION: Duration = Duration::from_secs(2);
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let servers: Vec<ServerUrl> =
+        env::args().skip(1).map(|it| it.parse()).collect::<Result<_, _>>()?;
+    let connections: usize = env::var("CONNECTIONS").map_or(Ok(1), |it| it.parse())?;
+    let mut results = vec![[Vec::new(), Vec::new(), Vec::new()]; servers.len()];
+    for _ in 0..ROUNDS {
+        for (server, [puts, gets, events]) in servers.iter().zip(&mut results) {
+            let (client, mut channels) =
+                (Client::new(Settings::new(vec![server.clone()])), Vec::new());
+            for _ in 0..connections.max(1) {
+                channels.push(client.channel(server).await?);
+            }
+            puts.push(calls_per_second(&channels, true).await?);
+            gets.push(calls_per_second(&channels, false).await?);
+            events.push(event_ms(&channels[0]).await?);
+        }
+    }
+    for (server, result) in servers.iter().zip(results) {
+        let [puts, gets, event] = result.map(median);
+        println!("{server}: {puts:.0} puts/s, {gets:.0} gets/s, an event after {event:.2} ms");
+    }
+    Ok(())
+}
+
+async fn calls_per_second(channels: &[Channel], writes: bool) -> Result<f64, Status> {
+    let (begin, mut clients) = (Instant::now(), JoinSet::new());
+    for (client, channel) in (0..CLIENTS).zip(channels.iter().cloned().cycle()) {
+        clients.spawn(async move {
+            let mut calls = 0;
+            while begin.elapsed() < DURATION {
+                let key = format!("bench/{client:04}/{:05}", calls % KEYS_PER_CLIENT).into();
+                if writes {
+                    put(&channel, key).await?;
+                } else {
+                    let get = RangeRequest { key, ..Default::default() };
+                    channel.call::<RangeResponse>("KV/Range", &get).await?;
+                }
+                calls += 1;
+            }
+            Ok(calls)
+        });
+    }
+    let calls = clients.join_all().await.into_iter().sum::<Result<usize, Status>>()?;
+    Ok(calls as f64 / begin.elapsed().as_secs_f64())
+}
+
+async fn event_ms(channel: &Channel) -> Result<f64, Status> {
+    let key = Bytes::from("bench/watched");
+    let create = WatchCreateRequest { key: key.clone(), ..Default::default() };
+    let mut watch = channel.open("Watch/Watch").await?;
+    watch.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+    watch.receive::<WatchResponse>().await?;
+    let mut times = Vec::new();
+    for _ in 0..200 {
+        let begin = Instant::now();
+        let event = async { watch.receive::<WatchResponse>().await.map(|_| begin.elapsed()) };
+        let (took, _) = tokio::try_join!(event, put(channel, key.clone()))?;
+        times.push(took.as_secs_f64() * 1000.0);
+    }
+    Ok(median(times))
+}
+
+async fn put(channel: &Channel, key: Bytes) -> Result<PutResponse, Status> {
+    let value = Bytes::from_static(&[7; 256]);
+    channel.call("KV/Put", &PutRequest { key, value, ..Default::default() }).await
+}
+
+fn median(mut numbers: Vec<f64>) -> f64 {
+    numbers.sort_by(f64::total_cmp);
+    numbers[numbers.len() / 2]
+}

@@ -1,0 +1,251 @@
+//! Puts, gets, deletes and lists keys with [`Protocol::Grpc`](crate::Protocol::Grpc).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Streaming;
+use crate::classify::Access;
+use crate::{
+    Client, Deleted, Error, Item, ListOptions, ListPage, Precondition, Problem, Put, PutOptions,
+    ServerUrl,
+};
+use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_proto::encoding::Message;
+use kv_proto::range_request::SortOrder;
+use kv_proto::request_op::Request as Op;
+use kv_proto::response_op::Response;
+use kv_proto::status::{Code, Status};
+use kv_proto::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, LeaseGrantRequest,
+    LeaseGrantResponse, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
+    TxnRequest, TxnResponse,
+};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Expiry, ReadLevel, Record};
+
+/// The pause after all servers were tried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub async fn put(
+    client: &Client,
+    key: &[u8],
+    value: Bytes,
+    options: PutOptions,
+) -> Result<Put, Error> {
+    let lease = match options.expiry {
+        Expiry::Never => 0,
+        Expiry::WithLease { id } => id as i64,
+        Expiry::After { ttl_ms } => {
+            let grant = LeaseGrantRequest { ttl: ttl_ms.div_ceil(1000) as i64, id: 0 };
+            call::<LeaseGrantResponse>(client, "Lease/LeaseGrant", &grant, Access::Write).await?.id
+        }
+    };
+    let key = Bytes::copy_from_slice(key);
+    let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
+    let (_, after) = write(client, key, options.precondition, put).await?;
+    let Record { mod_revision: revision, version, .. } = after.ok_or_else(unexpected)?;
+    Ok(Put { revision, version, created: version == 1 })
+}
+
+pub async fn get(client: &Client, key: &[u8], level: ReadLevel) -> Result<Option<Record>, Error> {
+    let request = RangeRequest {
+        key: Bytes::copy_from_slice(key),
+        serializable: is_serializable(level),
+        ..Default::default()
+    };
+    let mut response: RangeResponse = call(client, "KV/Range", &request, Access::Read).await?;
+    Ok(response.kvs.pop().map(|it| item(it).record))
+}
+
+pub async fn delete(
+    client: &Client,
+    key: &[u8],
+    precondition: Precondition,
+) -> Result<Deleted, Error> {
+    let key = Bytes::copy_from_slice(key);
+    let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
+    match write(client, key, precondition, Op::RequestDeleteRange(delete)).await? {
+        (Response::ResponseDeleteRange(response), _) => Ok(deleted(response)),
+        _ => Err(unexpected()),
+    }
+}
+
+pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<Deleted, Error> {
+    // The start stays as it is, so that the server refuses an empty prefix.
+    let KeyRange { start: key, end } = KeyRange::with_prefix(prefix);
+    let request = DeleteRangeRequest { key, range_end: bound(end), prev_kv: false };
+    call(client, "KV/DeleteRange", &request, Access::Write).await.map(deleted)
+}
+
+/// The page after the key `after`, at `revision` or the current one.
+pub async fn list(
+    client: &Client,
+    options: &ListOptions,
+    after: Option<Bytes>,
+    revision: Option<u64>,
+    limit: u32,
+) -> Result<ListPage, Error> {
+    let bounds = KeyRange { start: options.start.clone(), end: options.end.clone() };
+    let mut range = KeyRange::with_prefix(&options.prefix).intersection(bounds);
+    match after {
+        Some(after) if options.reverse => range.end = after,
+        Some(after) => range.start = KeyRange::of_key(&after).end,
+        None => {}
+    }
+    let order = if options.reverse { SortOrder::Descend } else { SortOrder::None };
+    let request = RangeRequest {
+        key: bound(range.start),
+        range_end: bound(range.end),
+        limit: limit.into(),
+        revision: revision.unwrap_or(0) as i64,
+        sort_order: order.into(),
+        keys_only: options.keys_only,
+        serializable: is_serializable(options.level),
+        ..Default::default()
+    };
+    let RangeResponse { header, kvs, more, .. } =
+        call(client, "KV/Range", &request, Access::Read).await?;
+    let revision = revision.or(Some(revision_of(header)));
+    Ok(ListPage { items: kvs.into_iter().map(item).collect(), more, revision })
+}
+
+/// Executes an operation if the precondition holds. Returns its response, and the revisions of the key
+/// after it.
+async fn write(
+    client: &Client,
+    key: Bytes,
+    precondition: Precondition,
+    operation: Op,
+) -> Result<(Response, Option<Record>), Error> {
+    let compare = |result: CompareResult, revision: u64| Compare {
+        key: key.clone(),
+        result: result.into(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(revision as i64)),
+        ..Default::default()
+    };
+    let exists = compare(CompareResult::Greater, 0);
+    let compare = match precondition {
+        Precondition::Always => Vec::new(),
+        Precondition::Absent => vec![compare(CompareResult::Equal, 0)],
+        Precondition::Exists => vec![exists],
+        Precondition::AtRevision(revision) => vec![exists, compare(CompareResult::Equal, revision)],
+    };
+    let read = Op::RequestRange(RangeRequest { key, keys_only: true, ..Default::default() });
+    let [operation, read] = [operation, read].map(|it| RequestOp { request: Some(it) });
+    let request =
+        TxnRequest { compare, success: vec![operation, read.clone()], failure: vec![read] };
+    let response: TxnResponse = call(client, "KV/Txn", &request, Access::Write).await?;
+    let mut responses = response.responses.into_iter().filter_map(|it| it.response);
+    let Some(Response::ResponseRange(mut read)) = responses.next_back() else {
+        return Err(unexpected());
+    };
+    let record = read.kvs.pop().map(|it| item(it).record);
+    match response.succeeded {
+        true => Ok((responses.next().ok_or_else(unexpected)?, record)),
+        false => Err(Error::ConditionFailed { current: record.map(|it| it.mod_revision) }),
+    }
+}
+
+/// Tries the servers in turn until the timeout. A write is only repeated if it was not applied.
+async fn call<R: Message>(
+    client: &Client,
+    method: &str,
+    request: &impl Message,
+    access: Access,
+) -> Result<R, Error> {
+    let deadline = Instant::now() + client.settings().timeout;
+    let mut why = "no connection in time".to_owned();
+    loop {
+        for server in &client.settings().servers {
+            let stream = match timeout_at(deadline, open(client, server, method)).await {
+                Ok(Ok(stream)) => stream,
+                Ok(Err(error)) => {
+                    why = format!("{server}: {error}");
+                    continue;
+                }
+                Err(_) => return Err(Error::Unavailable(why)),
+            };
+            let result = match timeout_at(deadline, stream.only(request)).await {
+                Ok(result) => result.map_err(|status| error_of(status, access)),
+                Err(_) if access == Access::Read => Err(Error::Timeout(server.to_string())),
+                Err(_) => Err(Error::OutcomeUnknown(format!("{server}: no answer in time"))),
+            };
+            match result {
+                Err(Error::Unavailable(error)) => why = format!("{server}: {error}"),
+                result => return result,
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+        if deadline <= Instant::now() {
+            return Err(Error::Unavailable(why));
+        }
+    }
+}
+
+/// Begins a call on the connection to this server, or on a new one.
+async fn open(client: &Client, server: &ServerUrl, method: &str) -> Result<Streaming, String> {
+    let kept = client.inner.channels.lock().await.get(server).cloned();
+    if let Some(channel) = kept
+        && let Ok(stream) = channel.open(method).await
+    {
+        return Ok(stream);
+    }
+    let channel = client.channel(server).await?;
+    client.inner.channels.lock().await.insert(server.clone(), channel.clone());
+    channel.open(method).await.map_err(|status| status.message.into_owned())
+}
+
+fn error_of(status: Status, access: Access) -> Error {
+    let problem = Problem { title: status.message.to_string(), ..Problem::default() };
+    let is_not_applied =
+        access == Access::Read || [Status::NO_LEADER, Status::STOPPED].contains(&status);
+    match status.code {
+        _ if status == Status::TOO_LARGE => Error::TooLarge(problem),
+        _ if status == Status::NO_TOKEN => Error::Denied(problem),
+        Code::Unauthenticated | Code::PermissionDenied => Error::Denied(problem),
+        Code::ResourceExhausted => Error::NotApplied(problem),
+        Code::InvalidArgument
+        | Code::NotFound
+        | Code::FailedPrecondition
+        | Code::OutOfRange
+        | Code::Unimplemented => Error::InvalidRequest(problem),
+        _ if is_not_applied => Error::Unavailable(problem.title),
+        _ => Error::OutcomeUnknown(problem.title),
+    }
+}
+
+/// gRPC has no `max_stale`, so such a read is linearizable.
+fn is_serializable(level: ReadLevel) -> bool {
+    level == ReadLevel::Stale { max_stale: None }
+}
+
+/// In gRPC, a zero byte means that the range has no start, or no end.
+fn bound(key: Bytes) -> Bytes {
+    if key.is_empty() { Bytes::from_static(&[0]) } else { key }
+}
+
+fn item(pair: KeyValue) -> Item {
+    let record = Record {
+        value: pair.value,
+        create_revision: pair.create_revision as u64,
+        mod_revision: pair.mod_revision as u64,
+        version: pair.version as u64,
+        lease: pair.lease as u64,
+    };
+    Item { key: pair.key, record }
+}
+
+fn deleted(response: DeleteRangeResponse) -> Deleted {
+    Deleted { deleted: response.deleted as u64, revision: revision_of(response.header) }
+}
+
+fn revision_of(header: Option<ResponseHeader>) -> u64 {
+    header.unwrap_or_default().revision as u64
+}
+
+fn unexpected() -> Error {
+    Error::InvalidAnswer("the responses do not fit the transaction".to_owned())
+}

@@ -1,0 +1,178 @@
+//! A connection for gRPC, to a node or to etcd, and the headers that both sides of a call use.
+//! `keys` carries out the requests of a [`Client`](crate::Client) on it.
+
+pub(crate) mod keys;
+
+use bytes::{Bytes, BytesMut};
+use h2::client::{Builder, ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
+use hyper::{HeaderMap, Request};
+
+use crate::{Client, ServerUrl};
+use kv_proto::encoding::{Encoding, Message, take_frame};
+use kv_proto::status::{Code, Status};
+use kv_service::params::percent_decode;
+use kv_service::request::VALUE_BYTES_MAX;
+
+/// The content type of requests and responses.
+pub static GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+static STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+
+/// How many bytes the server may send before they are read, on one stream and on all together.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
+
+/// A connection that carries many calls at a time. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Channel {
+    sender: SendRequest<Bytes>,
+    server: ServerUrl,
+    /// The headers of every call.
+    pub metadata: HeaderMap,
+}
+
+/// A call with any number of requests and responses. Dropping it cancels it.
+#[derive(Debug)]
+pub struct Streaming {
+    requests: SendStream<Bytes>,
+    head: ResponseFuture,
+    /// `None` until the headers have arrived.
+    responses: Option<RecvStream>,
+    buffer: BytesMut,
+}
+
+impl Client {
+    /// Opens a connection for gRPC, with the certificates and the token of this client.
+    ///
+    /// # Errors
+    /// Why there is none, for people.
+    pub async fn channel(&self, server: &ServerUrl) -> Result<Channel, String> {
+        let stream = self.connect(server).await?;
+        let handshake = Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .handshake(stream);
+        let (sender, connection) = handshake.await.map_err(|error| error.to_string())?;
+        // This task ends when the channel and its calls are dropped, or the server closes the connection.
+        tokio::spawn(connection);
+        let mut metadata = HeaderMap::from_iter([
+            (CONTENT_TYPE, GRPC.clone()),
+            (TE, HeaderValue::from_static("trailers")),
+        ]);
+        if let Some(Ok(mut token)) = self.settings().token.as_deref().map(HeaderValue::from_str) {
+            token.set_sensitive(true);
+            metadata.insert("token", token);
+        }
+        Ok(Channel { sender, server: server.clone(), metadata })
+    }
+}
+
+impl Channel {
+    /// Calls a method with one request and one response, such as `KV/Put`.
+    ///
+    /// # Errors
+    /// The error of the server, or [`Code::Unavailable`] if the connection has failed.
+    pub async fn call<R: Message>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        self.open(method).await?.only(request).await
+    }
+
+    /// Begins a call.
+    ///
+    /// # Errors
+    /// The connection is closed. Nothing was sent.
+    pub async fn open(&self, method: &str) -> Result<Streaming, Status> {
+        let request = Request::post(format!("{}/etcdserverpb.{method}", self.server)).body(());
+        let mut request = request.map_err(Status::invalid)?;
+        request.headers_mut().clone_from(&self.metadata);
+        let mut sender = self.sender.clone().ready().await.map_err(broken)?;
+        let (head, requests) = sender.send_request(request, false).map_err(broken)?;
+        Ok(Streaming { requests, head, responses: None, buffer: BytesMut::new() })
+    }
+}
+
+impl Streaming {
+    /// Sends a request. If the call has failed, [`receive`](Streaming::receive) says why.
+    pub fn send(&mut self, request: &impl Message) {
+        self.send_bytes(Encoding::Grpc.encode(request).into(), false);
+    }
+
+    /// Sends requests that are already encoded.
+    pub fn send_bytes(&mut self, frames: Bytes, are_last: bool) {
+        let _ = self.requests.send_data(frames, are_last);
+    }
+
+    /// The next response; `None` if the call has ended without an error.
+    ///
+    /// # Errors
+    /// As [`Channel::call`].
+    pub async fn receive<R: Message>(&mut self) -> Result<Option<R>, Status> {
+        let responses = match &mut self.responses {
+            Some(responses) => responses,
+            none => {
+                let (head, body) = (&mut self.head).await.map_err(broken)?.into_parts();
+                let responses = none.insert(body);
+                if head.headers.contains_key(&STATUS) {
+                    return read_status(&head.headers).map(|()| None);
+                }
+                responses
+            }
+        };
+        loop {
+            if let Some(message) = take_frame(&mut self.buffer, RESPONSE_BYTES_MAX)? {
+                let response = Encoding::Grpc.decode(message);
+                return response.map(Some).map_err(|why| Status::new(Code::Internal, why.message));
+            }
+            let Some(piece) = responses.data().await.transpose().map_err(broken)? else {
+                let trailers = responses.trailers().await.map_err(broken)?;
+                return read_status(&trailers.unwrap_or_default()).map(|()| None);
+            };
+            responses.flow_control().release_capacity(piece.len()).map_err(broken)?;
+            self.buffer.extend_from_slice(&piece);
+        }
+    }
+
+    /// Sends the only request, and receives the only response.
+    async fn only<R: Message>(mut self, request: &impl Message) -> Result<R, Status> {
+        self.send_bytes(Encoding::Grpc.encode(request).into(), true);
+        let response = self.receive().await?;
+        let response = response.ok_or(Status::new(Code::Internal, "the call has no response"))?;
+        self.receive::<R>().await?;
+        Ok(response)
+    }
+}
+
+fn broken(error: h2::Error) -> Status {
+    Status::new(Code::Unavailable, error.to_string())
+}
+
+/// Adds the result of a call to its last headers.
+pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
+    let Err(Status { code, message }) = result else {
+        headers.insert(&STATUS, HeaderValue::from_static("0"));
+        return;
+    };
+    let escape = |byte: u8| match byte {
+        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    let message: String = message.bytes().map(escape).collect();
+    headers.insert(&STATUS, HeaderValue::from(code as u16));
+    headers.insert(&MESSAGE, message.parse().expect("it is visible ASCII"));
+}
+
+fn read_status(headers: &HeaderMap) -> Result<(), Status> {
+    let number = headers.get(&STATUS).and_then(|it| it.to_str().ok()?.parse::<u16>().ok());
+    let code = number.map_or(Code::Unknown, Code::from);
+    if code == Code::Ok {
+        return Ok(());
+    }
+    let message = headers.get(&MESSAGE).and_then(|it| percent_decode(it.as_bytes(), false));
+    Err(Status::new(code, String::from_utf8_lossy(&message.unwrap_or_default()).into_owned()))
+}

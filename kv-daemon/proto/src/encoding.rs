@@ -1,0 +1,205 @@
+//! Messages as bytes: as Protocol Buffers in the frames of gRPC, or as JSON.
+//!
+//! A frame is a byte that says whether the message is compressed, its length (4 bytes, big-endian),
+//! and the message.
+//!
+//! Two bytes can stand for an operation that takes 150 in memory. So the parts of a request are
+//! counted before it is decoded.
+
+use std::any::TypeId;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Deserializer, Value};
+
+use crate::TxnRequest;
+use crate::status::{Code, Status};
+
+const FRAME_HEAD_BYTES: usize = 5;
+
+/// How many compares and operations a transaction has at most, with those of nested transactions.
+pub const OPERATIONS_MAX: usize = 20_000;
+/// How many objects, arrays and commas a request in JSON has at most. A put has four.
+const JSON_PARTS_MAX: usize = 4 * OPERATIONS_MAX;
+
+/// A request or a response.
+pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {}
+
+impl<T: prost::Message + Default + Serialize + DeserializeOwned + 'static> Message for T {}
+
+/// How the messages of a call are encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// In frames of gRPC.
+    Grpc,
+    /// As one JSON document.
+    Json,
+    /// Requests as JSON documents, one after the other, and each response as a line `{"result":...}`.
+    JsonStream,
+}
+
+impl Encoding {
+    /// Encodes a message, with its frame.
+    ///
+    /// # Panics
+    /// If it has more than 4 GiB or, in JSON, a number that its enum does not have.
+    pub fn encode(self, message: &impl Message) -> Vec<u8> {
+        let length = message.encoded_len();
+        let mut out = Vec::with_capacity(FRAME_HEAD_BYTES + length);
+        let (before, after) = match self {
+            Encoding::Grpc => {
+                out.put_u8(0);
+                out.put_u32(u32::try_from(length).expect("a message is smaller than 4 GiB"));
+                message.encode(&mut out).expect("a vector grows");
+                return out;
+            }
+            Encoding::Json => ("", ""),
+            Encoding::JsonStream => ("{\"result\":", "}\n"),
+        };
+        out.put_slice(before.as_bytes());
+        serde_json::to_writer(&mut out, message).expect("its enums are valid");
+        out.put_slice(after.as_bytes());
+        out
+    }
+
+    /// Decodes what [`take_frame`] or [`take_document`] has returned. Unknown fields are ignored.
+    ///
+    /// # Errors
+    /// It is not such a message, or has too many parts.
+    pub fn decode<T: Message>(self, bytes: Bytes) -> Result<T, Status> {
+        if self != Encoding::Grpc {
+            return serde_json::from_value(parse_json(&bytes)?).map_err(Status::invalid);
+        }
+        if TypeId::of::<T>() == TypeId::of::<TxnRequest>() {
+            count_operations(&bytes)?;
+        }
+        T::decode(bytes).map_err(Status::invalid)
+    }
+}
+
+/// Takes the message of the first frame out of the buffer. `None` if it has not arrived completely.
+///
+/// # Errors
+/// It is compressed, or longer than `bytes_max`.
+pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+    let Some(mut head) = buffer.get(..FRAME_HEAD_BYTES) else { return Ok(None) };
+    if head.get_u8() != 0 {
+        return Err(Status::new(Code::Unimplemented, "send messages without compression"));
+    }
+    let length = head.get_u32() as usize;
+    if bytes_max < length {
+        return Err(Status::TOO_LARGE);
+    }
+    if buffer.len() - FRAME_HEAD_BYTES < length {
+        return Ok(None);
+    }
+    buffer.advance(FRAME_HEAD_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
+/// Takes the first JSON document out of a whole body. `None` if there are no more.
+///
+/// # Errors
+/// It is not JSON.
+pub fn take_document(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
+    let mut documents = Deserializer::from_slice(body).into_iter::<IgnoredAny>();
+    let first = documents.next().transpose().map_err(Status::invalid)?;
+    let length = documents.byte_offset();
+    Ok(first.map(|_| body.split_to(length)))
+}
+
+/// As for etcd, no text is an empty message, and a field that is `null` is left out.
+fn parse_json(text: &[u8]) -> Result<Value, Status> {
+    // Keys and values are base64, which has none of these.
+    if JSON_PARTS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
+        return Err(Status::TOO_MANY_OPERATIONS);
+    }
+    let text = if text.trim_ascii().is_empty() { b"{}" } else { text };
+    let mut json = serde_json::from_slice(text).map_err(Status::invalid)?;
+    remove_nulls(&mut json);
+    Ok(json)
+}
+
+fn remove_nulls(json: &mut Value) {
+    match json {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+/// Refuses an encoded transaction with more than [`OPERATIONS_MAX`] parts.
+fn count_operations(transaction: &[u8]) -> Result<(), Status> {
+    // The numbers of the fields in `etcd.proto`.
+    const SUCCESS: u32 = 2;
+    const FAILURE: u32 = 3;
+    const REQUEST_TXN: u32 = 4;
+    let (mut unread, mut count) = (vec![transaction], 0);
+    let mut count_one = || {
+        count += 1;
+        if OPERATIONS_MAX < count { Err(Status::TOO_MANY_OPERATIONS) } else { Ok(()) }
+    };
+    while let Some(mut transaction) = unread.pop() {
+        while let Some((number, mut part)) = next_nested(&mut transaction)? {
+            count_one()?;
+            while matches!(number, SUCCESS | FAILURE)
+                && let Some((kind, request)) = next_nested(&mut part)?
+            {
+                if kind == REQUEST_TXN {
+                    count_one()?;
+                    unread.push(request);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads up to the end of the next field that has a length. Returns its number and its content.
+fn next_nested<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+    while !message.is_empty() {
+        let (number, kind) = decode_key(message).map_err(Status::invalid)?;
+        let begin = *message;
+        skip_field(kind, number, message, DecodeContext::default()).map_err(Status::invalid)?;
+        if kind == WireType::LengthDelimited {
+            let mut content = &begin[..begin.len() - message.len()];
+            decode_varint(&mut content).map_err(Status::invalid)?;
+            return Ok(Some((number, content)));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request_op::Request;
+    use crate::{PutRequest, RequestOp};
+
+    #[test]
+    fn json_is_read_and_written_as_by_etcd() {
+        let text = r#"{"key":"YQ==","value":null,"lease":7,"prevKv":true,"other":1}"#;
+        let put: PutRequest = Encoding::Json.decode(text.into()).unwrap();
+        assert_eq!(Encoding::Json.encode(&put), br#"{"key":"YQ==","lease":"7","prev_kv":true}"#);
+        assert_eq!(Encoding::Json.decode(Bytes::new()), Ok(PutRequest::default()));
+    }
+
+    #[test]
+    fn the_operations_of_nested_transactions_count_too() {
+        let decode = |count| {
+            let inner =
+                TxnRequest { failure: vec![RequestOp::default(); count], ..Default::default() };
+            let success = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; 2];
+            let frame = Encoding::Grpc.encode(&TxnRequest { success, ..Default::default() });
+            let message = take_frame(&mut frame[..].into(), usize::MAX).unwrap().unwrap();
+            Encoding::Grpc.decode::<TxnRequest>(message).map(drop)
+        };
+        assert_eq!(decode(OPERATIONS_MAX / 2 - 2), Ok(()));
+        assert_eq!(decode(OPERATIONS_MAX / 2), Err(Status::TOO_MANY_OPERATIONS));
+    }
+}

@@ -1,0 +1,22 @@
+//! The messages of etcd's API, version 3, without any IO. The server and the client share them.
+//!
+//! `etcd.proto` describes the messages. The Rust types in `generated` are made from it by a test, and
+//! are committed, so that a build needs no `protoc`. [`encoding`] turns them into bytes, for gRPC and
+//! as JSON, and [`status`] has the errors.
+
+pub mod encoding;
+pub mod status;
+
+#[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]
+mod generated {
+    include!("generated/etcdserverpb.rs");
+    include!("generated/etcdserverpb.serde.rs");
+}
+
+pub use generated::*;
+
+/// The version of etcd whose API this is. Clients choose features by it: Kubernetes asks for the
+/// progress of watches only from 3.5.13 on.
+pub const ETCD_VERSION: &str = "3.5.13";
+/// The same for the cluster, which has no patch level.
+pub const ETCD_CLUSTER_VERSION: &str = "3.5.0";

@@ -1,0 +1,91 @@
+//! Serves a connection that uses HTTP/2. Each of its streams is a call of gRPC, and has a task of its
+//! own. warp is not used here, because its responses cannot end with trailers, which gRPC needs.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use h2::server::{Builder, SendResponse};
+use h2::{Reason, RecvStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use warp::http::Request;
+
+use super::timeouts::{Overdue, PhaseTimer, TimedStream, check_interval};
+use super::tls::Caller;
+use crate::config::HttpLimits;
+
+/// How many streams a client may have open. Its library lets further calls wait.
+const STREAMS_MAX: u32 = 1024;
+/// How many calls may be in progress. A call continues for a while after its stream was reset.
+const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
+/// How many bytes a client may send before they are read: on one stream, and on all together. Smaller
+/// windows make uploads over long distances slower.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+/// The memory for small frames that are not read yet: enough to renew 16,000 leases at once.
+const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
+/// The size of the headers of a call. This is the default of most servers of gRPC.
+const HEADERS_BYTES_MAX: u32 = 8 << 10;
+/// How many bytes of a stream wait for the socket before its task waits too.
+const UNSENT_BYTES_MAX: usize = 64 << 10;
+
+/// Answers the streams of one connection.
+pub type StreamHandler =
+    Box<dyn Fn(Request<RecvStream>, SendResponse<Bytes>) -> BoxFuture<'static, ()> + Send>;
+
+/// Makes the handler for a new connection.
+pub type ConnectionHandler = Arc<dyn Fn(Caller) -> StreamHandler + Send + Sync>;
+
+/// Returns when the connection is closed. The error is only for the log.
+pub async fn serve(
+    stream: TimedStream,
+    timer: &PhaseTimer,
+    limits: &HttpLimits,
+    handler: StreamHandler,
+    mut stopping: watch::Receiver<bool>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let handshake = Builder::new()
+        .max_concurrent_streams(STREAMS_MAX)
+        // A client may cancel all its calls at once. More resets than that close the connection.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
+        .max_header_list_size(HEADERS_BYTES_MAX)
+        .max_send_buffer_size(UNSENT_BYTES_MAX)
+        .handshake(stream);
+    let mut connection = timeout(limits.head_timeout, handshake).await??;
+    let (mut calls, mut check) = (JoinSet::new(), check_interval(limits));
+    let mut last_call = Instant::now();
+    loop {
+        tokio::select! {
+            accepted = connection.accept() => {
+                let Some((request, mut respond)) = accepted.transpose()? else { return Ok(()) };
+                while calls.try_join_next().is_some() {}
+                if calls.len() < CALLS_MAX {
+                    calls.spawn(handler(request, respond));
+                } else {
+                    respond.send_reset(Reason::REFUSED_STREAM);
+                }
+            }
+            Ok(()) = stopping.changed() => connection.graceful_shutdown(),
+            _ = check.tick() => {
+                if !calls.is_empty() {
+                    last_call = Instant::now();
+                }
+                while calls.try_join_next().is_some() {}
+                let idle = last_call.elapsed();
+                if timer.overdue(limits) == Some(Overdue::Write) {
+                    return Err("closed, because the client does not read".into());
+                } else if limits.idle_timeout + limits.head_timeout < idle {
+                    return Err("closed, because it is idle".into());
+                } else if limits.idle_timeout < idle {
+                    connection.graceful_shutdown();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! One call of a method: receives its requests and sends its responses, over gRPC or as JSON. Each
+//! message counts towards the memory of the connection until it is sent.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::context::Context;
+use crate::connection::allowance::Share;
+use kv_proto::encoding::{Encoding, Message};
+use kv_proto::status::{Code, Status};
+
+/// Longer messages are not decoded or encoded on the thread of their connection.
+pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// The only response of a call needs no memory of its own up to this size. So a client always learns
+/// that a plain write was applied.
+const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
+/// What a message takes in the queues of its connection, besides its bytes.
+const QUEUED_BYTES: usize = 512;
+/// How long a stream waits for memory before it looks again.
+pub const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Carries the encoded messages of one call.
+pub trait Transport: Send {
+    /// The next request; `None` after the last one. Nothing is lost if the future is dropped.
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
+    /// Waits while the client is behind with reading.
+    fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>>;
+    /// Waits until the client has canceled the call.
+    fn canceled(&mut self) -> BoxFuture<'_, ()>;
+}
+
+pub struct Call<'a> {
+    pub context: Arc<Context>,
+    pub transport: &'a mut dyn Transport,
+}
+
+impl<'a> Call<'a> {
+    /// Runs the handler of the method.
+    pub async fn serve(self) -> Result<(), Status> {
+        let context = Arc::clone(&self.context);
+        let result = (context.method.handler)(self).await;
+        context.record(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
+        result
+    }
+
+    /// Serves a method that has one request and one response.
+    pub fn answer<Q, R, F>(
+        self,
+        handler: fn(Arc<Context>, Q) -> F,
+    ) -> BoxFuture<'a, Result<(), Status>>
+    where
+        Q: Message,
+        R: Message,
+        F: Future<Output = Result<R, Status>> + Send + 'static,
+    {
+        let Call { context, transport } = self;
+        Box::pin(async move {
+            let request = transport.receive().await?;
+            let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
+            context.check()?;
+            let _inflight = context.shared.etcd_calls.begin();
+            let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
+            let request = context.run(is_long, async move { encoding.decode(request) }).await?;
+            let response = handler(Arc::clone(&context), request).await?;
+            let bytes = memory_for(encoding, &response);
+            let share = match bytes <= FREE_RESPONSE_BYTES_MAX {
+                true => None,
+                false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_answer)?),
+            };
+            transport.send(encode(&context, response, share).await).await
+        })
+    }
+
+    /// The next request of a stream. Nothing is lost if the future is dropped.
+    pub async fn receive<Q: Message>(&mut self) -> Result<Option<Q>, Status> {
+        let request = self.transport.receive().await?;
+        self.context.check()?;
+        request.map(|it| self.context.encoding.decode(it)).transpose()
+    }
+
+    /// Sends a response of a stream, as soon as there is memory for it.
+    pub async fn send(&mut self, response: impl Message) -> Result<(), Status> {
+        let (bytes, begin) = (memory_for(self.context.encoding, &response), Instant::now());
+        loop {
+            match self.context.reserve(bytes) {
+                Ok(share) => return self.send_with(response, Arc::new(share)).await,
+                Err(status) if self.context.shared.limits.write_timeout < begin.elapsed() => {
+                    return Err(status);
+                }
+                Err(_) => tokio::time::sleep(MEMORY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Sends a response for which `share` has the memory.
+    pub async fn send_with(
+        &mut self,
+        response: impl Message,
+        share: Arc<Share>,
+    ) -> Result<(), Status> {
+        let bytes = encode(&self.context, response, share).await;
+        self.transport.send(bytes).await
+    }
+}
+
+/// About how much memory a message takes until it is sent. JSON is longer, and its connection copies it.
+fn memory_for(encoding: Encoding, message: &impl Message) -> usize {
+    QUEUED_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 4 }
+}
+
+/// `share` is dropped together with the returned bytes.
+async fn encode(context: &Context, message: impl Message, share: impl Send + 'static) -> Bytes {
+    struct Counted<S> {
+        bytes: Vec<u8>,
+        _share: S,
+    }
+    impl<S> AsRef<[u8]> for Counted<S> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
+    let encoded = async move { encoding.encode(&message) };
+    // It does not wait for a turn, because the message takes more memory than its encoding.
+    let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
+    Bytes::from_owner(Counted { bytes, _share: share })
+}
+
+/// With this code, clients repeat reads, but not writes.
+fn no_memory_for_answer() -> Status {
+    let why = "the request was carried out, but too many large answers wait to be read; ask for less at a time";
+    Status::new(Code::Unavailable, why)
+}

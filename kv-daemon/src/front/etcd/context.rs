@@ -1,0 +1,162 @@
+//! What the handler of a call works with: who calls, the node, and the allowance of the connection.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use warp::http::header::AUTHORIZATION;
+use warp::http::{HeaderMap, HeaderValue};
+
+use super::errors::{of_failure, of_reason, several_clusters};
+use super::methods::Method;
+use crate::connection::allowance::{Allowance, Share};
+use crate::connection::tls::Caller;
+use crate::front::access::{Access, Role, audit};
+use crate::front::shared::Shared;
+use crate::node::{RequestOrigin, Serving};
+use kv_proto::ResponseHeader;
+use kv_proto::encoding::Encoding;
+use kv_proto::status::{Code, Status};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Answer, ReadLevel, Request};
+use kv_service::store::Store;
+use kv_service::store::command::routing_key;
+
+/// How long a request may take, as in etcd. A client that waits less cancels its call.
+pub const TIMEOUT: Duration = Duration::from_secs(7);
+
+pub struct Context {
+    pub shared: Arc<Shared>,
+    pub method: &'static Method,
+    pub encoding: Encoding,
+    pub allowance: Arc<Allowance>,
+    /// The token, as the client has sent it.
+    pub authorization: Option<HeaderValue>,
+    /// What the client may do; `None`: everything.
+    access: Option<Arc<Access>>,
+    caller: Caller,
+    /// Whether the client wants the call to end as soon as this node knows no leader.
+    needs_leader: bool,
+}
+
+impl Context {
+    /// Begins a call, if the client may use this method.
+    pub fn begin(
+        shared: Arc<Shared>,
+        (caller, allowance): (Caller, Arc<Allowance>),
+        method: &'static Method,
+        encoding: Encoding,
+        headers: &HeaderMap,
+    ) -> Result<Arc<Context>, Status> {
+        let authorization = headers.get("token").or(headers.get(AUTHORIZATION)).cloned();
+        let name = if encoding == Encoding::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
+        let needs_leader = headers.get(name).is_some_and(|it| it == "true");
+        let mut context = Context {
+            shared,
+            method,
+            encoding,
+            allowance,
+            authorization,
+            access: None,
+            caller,
+            needs_leader,
+        };
+        context.authorize().inspect_err(|status| context.record(status.code))?;
+        Ok(Arc::new(context))
+    }
+
+    fn authorize(&mut self) -> Result<(), Status> {
+        let tokens = self.shared.tokens.as_ref().filter(|_| !self.caller.is_node);
+        let Some((tokens, role)) = tokens.zip(self.method.role) else { return Ok(()) };
+        let access = tokens.get().authenticate(self.authorization.as_ref())?;
+        Ok(self.access.insert(access).check_role(role)?)
+    }
+
+    /// Records the end of the call in the metrics, and in the log if it needs an administrator.
+    pub fn record(&self, code: Code) {
+        let Method { name, role, .. } = self.method;
+        self.shared.etcd_calls.record(name, code);
+        if *role == Some(Role::Admin) {
+            audit(self.caller, self.access.as_deref(), format_args!("{name}: {code:?}"));
+        }
+    }
+
+    /// Checks that the call may go on.
+    pub fn check(&self) -> Result<(), Status> {
+        self.shared.check_token(self.access.as_deref())?;
+        if self.shared.node.is_stopping() {
+            return Err(Status::STOPPED);
+        }
+        if self.needs_leader && !self.has_leader() {
+            return Err(Status::NO_LEADER);
+        }
+        Ok(())
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.shared.node.serving().is_some_and(|it| it.handle.status().leader().is_some())
+    }
+
+    pub fn serving(&self) -> Result<&Serving, Status> {
+        self.shared.node.require_serving().map_err(of_reason)
+    }
+
+    /// Serves a request, if the client may send it.
+    pub async fn ask(&self, request: Request) -> Result<Answer, Status> {
+        if let Some(access) = &self.access {
+            access.check(&request)?;
+        }
+        let answer =
+            self.shared.node.ask(request, Instant::now() + TIMEOUT, RequestOrigin::default());
+        answer.await.map_err(of_failure)
+    }
+
+    /// See [`Shared::view`]. The caller checks which keys the client may see.
+    pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
+        self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(of_failure)
+    }
+
+    /// Refuses keys that the client may not use, and a range that can have keys of several clusters.
+    pub fn allow_range(&self, range: &KeyRange) -> Result<(), Status> {
+        if let Some(access) = &self.access {
+            access.check_range(range)?;
+        }
+        let ownership = self.shared.node.serving().and_then(|it| it.store.ownership());
+        let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
+        if 1 < clusters.len() && routing_key(range).is_none() {
+            return Err(several_clusters(clusters.iter().map(|it| &it.id)));
+        }
+        Ok(())
+    }
+
+    pub fn reserve(&self, bytes: usize) -> Result<Share, Status> {
+        self.allowance.reserve(bytes).ok_or(Status::TOO_MANY_REQUESTS)
+    }
+
+    /// Carries out work. If it is slow, it waits for its turn among the calls of this connection, and runs
+    /// on a thread that serves no connections.
+    pub async fn run<F>(&self, is_slow: bool, work: F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        if !is_slow {
+            return work.await;
+        }
+        let _turn = self.allowance.slow_calls.acquire().await;
+        self.shared.in_background(work).await
+    }
+
+    /// The header of a response, with the current revision of this node.
+    pub fn header(&self) -> Option<ResponseHeader> {
+        self.header_at(self.shared.node.revision())
+    }
+
+    pub fn header_at(&self, revision: u64) -> Option<ResponseHeader> {
+        let node = &self.shared.node;
+        Some(ResponseHeader {
+            cluster_id: node.cluster().map_or(0, |id| id.0),
+            member_id: node.me.node_id.0,
+            revision: revision as i64,
+            raft_term: node.serving().map_or(0, |it| it.handle.status().core.term.0),
+        })
+    }
+}

@@ -1,0 +1,107 @@
+//! Converts the keys, ranges and records of etcd to those of the store, and back.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use kv_proto::range_request::{SortOrder, SortTarget};
+use kv_proto::status::Status;
+use kv_proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{KEY_BYTES_MAX, ListShape, Listed, Record};
+use kv_service::store::command::Keys;
+use kv_service::store::query::{Query, SortBy};
+
+pub fn key(key: &Bytes) -> Result<Bytes, Status> {
+    match key.len() {
+        0 => Err(Status::EMPTY_KEY),
+        1..=KEY_BYTES_MAX => Ok(key.clone()),
+        _ => Err(Status::invalid("a key is at most 4096 bytes long")),
+    }
+}
+
+/// Without an end it is a single key. An end that is a zero byte means all keys from `start` on.
+pub fn keys(start: &Bytes, end: &Bytes) -> Result<Keys, Status> {
+    if start.is_empty() || end.is_empty() {
+        return key(start).map(Keys::One);
+    }
+    // More bytes than these do not change which keys are in the range.
+    let cut = |bound: &Bytes| bound.slice(..bound.len().min(KEY_BYTES_MAX + 1));
+    let end = if end[..] == [0] { Bytes::new() } else { cut(end) };
+    Ok(Keys::Range(KeyRange { start: cut(start), end }))
+}
+
+pub fn range(start: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
+    Ok(match keys(start, end)? {
+        Keys::One(key) => KeyRange::of_key(&key),
+        Keys::Range(range) => range,
+    })
+}
+
+pub fn query(request: &RangeRequest) -> Result<Query, Status> {
+    let order = SortOrder::try_from(request.sort_order).map_err(|_| Status::INVALID_SORT)?;
+    let target = SortTarget::try_from(request.sort_target).map_err(|_| Status::INVALID_SORT)?;
+    Ok(Query {
+        range: range(&request.key, &request.range_end)?,
+        revision: positive(request.revision),
+        created: revisions(request.min_create_revision, request.max_create_revision),
+        modified: revisions(request.min_mod_revision, request.max_mod_revision),
+        sort_by: match target {
+            SortTarget::Key => SortBy::Key,
+            SortTarget::Version => SortBy::Version,
+            SortTarget::Create => SortBy::CreateRevision,
+            SortTarget::Mod => SortBy::ModRevision,
+            SortTarget::Value => SortBy::Value,
+        },
+        reverse: order == SortOrder::Descend,
+        limit: positive(request.limit).unwrap_or(u64::MAX),
+        shape: match (request.count_only, request.keys_only) {
+            (true, _) => ListShape::Count,
+            (false, true) => ListShape::Keys,
+            (false, false) => ListShape::Items,
+        },
+    })
+}
+
+/// In a request, a number below 1 means that none is given.
+pub fn positive(number: i64) -> Option<u64> {
+    (0 < number).then_some(number as u64)
+}
+
+fn revisions(min: i64, max: i64) -> RangeInclusive<u64> {
+    let max = if max == 0 { u64::MAX } else { positive(max).unwrap_or(0) };
+    positive(min).unwrap_or(0)..=max
+}
+
+pub fn key_value((key, record): (Bytes, Record)) -> KeyValue {
+    KeyValue {
+        key,
+        create_revision: record.create_revision as i64,
+        mod_revision: record.mod_revision as i64,
+        version: record.version as i64,
+        value: record.value,
+        lease: record.lease as i64,
+    }
+}
+
+/// The response to a query.
+pub fn range_response(header: Option<ResponseHeader>, listed: Listed) -> RangeResponse {
+    let kvs = listed.items.into_iter().map(key_value).collect();
+    RangeResponse { header, kvs, more: listed.next.is_some(), count: listed.count as i64 }
+}
+
+/// The response to a request for which [`is_plain_get`] holds.
+pub fn get_response(
+    header: Option<ResponseHeader>,
+    key: Bytes,
+    record: Option<Record>,
+) -> RangeResponse {
+    let kvs = Vec::from_iter(record.map(|record| key_value((key, record))));
+    RangeResponse { header, count: kvs.len() as i64, kvs, more: false }
+}
+
+/// Whether it asks for the current record of one key, which is much faster than a query.
+pub fn is_plain_get(request: &RangeRequest) -> bool {
+    let RangeRequest { serializable, limit, .. } = *request;
+    *request == RangeRequest { key: request.key.clone(), serializable, limit, ..Default::default() }
+}

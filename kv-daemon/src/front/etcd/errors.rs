@@ -1,0 +1,111 @@
+//! Gives each failure the code and the text that clients of etcd expect.
+
+use carp::MemberId;
+
+use crate::connection::body::BodyFault;
+use crate::front::access::Denied;
+use kv_proto::status::{Code, Status};
+use kv_service::request::{Failure, Outcome, Reason};
+
+/// A write that may have been applied has always "timed out". Clients may repeat it after other errors.
+pub fn of_failure(Failure { reason, outcome }: Failure) -> Status {
+    match (outcome, reason) {
+        (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
+        (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
+        (_, reason) => of_reason(reason),
+    }
+}
+
+/// The error of a request that has changed nothing.
+pub fn of_reason(reason: Reason) -> Status {
+    match reason {
+        Reason::NoLeader
+        | Reason::LeaderLost
+        | Reason::TooManyHops
+        | Reason::TooStale { .. }
+        | Reason::Forming
+        | Reason::Restoring => Status::NO_LEADER,
+        Reason::ShuttingDown | Reason::Removed { .. } | Reason::ExpectedElsewhere { .. } => {
+            Status::STOPPED
+        }
+        Reason::Deadline => Status::TIMED_OUT,
+        Reason::Busy => Status::TOO_MANY_REQUESTS,
+        Reason::NoSpace | Reason::Quota => Status::NO_SPACE,
+        Reason::TooLarge { .. } => Status::TOO_LARGE,
+        Reason::Compacted { .. } => Status::COMPACTED,
+        Reason::FutureRevision { .. } => Status::FUTURE_REVISION,
+        Reason::NoLease { .. } => Status::LEASE_NOT_FOUND,
+        Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
+        Reason::NoKey => Status::KEY_NOT_FOUND,
+        Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
+        Reason::Invalid { why } => Status::invalid(why),
+        Reason::TooManyKeys => Status::invalid(
+            "a transaction, a delete or a lease has at most 100,000 keys; use smaller ranges",
+        ),
+        Reason::SeveralClusters { owners } => several_clusters(owners.keys()),
+        Reason::Moved(moved) => {
+            let (owner, urls) = (moved.owner, moved.urls.join(" or "));
+            Status::new(Code::FailedPrecondition, format!("the key belongs to {owner}: ask {urls}"))
+        }
+        Reason::Unreachable { cluster } | Reason::MapMissing { cluster } => {
+            Status::new(Code::Unavailable, format!("the cluster {cluster} does not serve its keys"))
+        }
+        Reason::Importing | Reason::MapBehind { .. } => {
+            Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
+        }
+        // This API sends no retry keys and no shard maps.
+        Reason::RetryKeyReused | Reason::TooManyAnswers | Reason::MapRefused { .. } => internal(),
+    }
+}
+
+pub fn several_clusters<'a>(names: impl Iterator<Item = &'a MemberId>) -> Status {
+    let names = names.map(MemberId::as_str).collect::<Vec<_>>().join(", ");
+    let why = format!("the keys span the clusters {names}; give them a prefix with a {{tag}}");
+    Status::new(Code::FailedPrecondition, why)
+}
+
+/// For an answer of the wrong kind. Not a panic, because another node may have sent the answer.
+pub fn internal() -> Status {
+    Status::new(Code::Internal, "this is a bug in raft-kv; report it")
+}
+
+pub fn canceled() -> Status {
+    Status::new(Code::Canceled, "the client has canceled the call")
+}
+
+impl From<Denied> for Status {
+    fn from(denied: Denied) -> Status {
+        match denied {
+            Denied::NoToken => Status::NO_TOKEN,
+            Denied::UnknownToken => Status::INVALID_TOKEN,
+            Denied::Forbidden(_) => Status::PERMISSION_DENIED,
+        }
+    }
+}
+
+impl From<BodyFault> for Status {
+    fn from(fault: BodyFault) -> Status {
+        match fault {
+            BodyFault::TooLarge { .. } => Status::TOO_LARGE,
+            BodyFault::Busy => Status::TOO_MANY_REQUESTS,
+            BodyFault::TooSlow => {
+                Status::new(Code::DeadlineExceeded, "the request arrived too slowly")
+            }
+            BodyFault::Broken => Status::invalid("the request is incomplete"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_that_may_have_been_applied_has_timed_out() {
+        for reason in [Reason::ShuttingDown, Reason::LeaderLost, Reason::NoSpace] {
+            let text = |outcome| of_failure(Failure { reason: reason.clone(), outcome }).message;
+            assert!(text(Some(Outcome::Unknown)).contains("timed out"));
+            assert!(!text(Some(Outcome::NotApplied)).contains("timed out"));
+        }
+    }
+}

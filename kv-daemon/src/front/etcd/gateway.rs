@@ -1,0 +1,157 @@
+//! Calls as JSON over HTTP/1.1, which etcd calls its gateway. The body has all requests of the call.
+//! Each response of a stream is one chunk.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use serde_json::json;
+use tokio::sync::mpsc;
+use warp::filters::BoxedFilter;
+use warp::http::header::CONTENT_TYPE;
+use warp::http::{self, HeaderMap, HeaderValue, StatusCode};
+use warp::path::FullPath;
+use warp::reply::Response;
+use warp::{Filter, Reply};
+
+use super::call::{Call, Transport};
+use super::context::Context;
+use super::errors::canceled;
+use super::methods::Method;
+use crate::connection::accept::EndlessResponse;
+use crate::connection::allowance::Allowance;
+use crate::connection::body::{self, Body, BodyStream, into_bytes};
+use crate::connection::tls::Caller;
+use crate::front::shared::Shared;
+use kv_proto::encoding::{Encoding, take_document};
+use kv_proto::status::{Code, Status};
+
+pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
+    warp::any()
+        .map(move || Arc::clone(&shared))
+        .and(warp::ext::get::<Caller>())
+        .and(warp::method())
+        .and(warp::path::full())
+        .and(warp::header::headers_cloned())
+        .and(warp::body::stream())
+        .then(|shared, caller, verb, path: FullPath, headers, body| async move {
+            let body = pin!(TryStreamExt::map_ok(body, into_bytes));
+            let answered = answer(shared, caller, (verb, path.as_str()), &headers, body).await;
+            let mut response = answered.unwrap_or_else(error_response);
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response
+        })
+        .boxed()
+}
+
+async fn answer(
+    shared: Arc<Shared>,
+    caller: Caller,
+    (verb, path): (http::Method, &str),
+    headers: &HeaderMap,
+    body: Pin<&mut BodyStream<'_>>,
+) -> Result<Response, Status> {
+    let method = Method::of_json(path)?;
+    if verb != http::Method::POST {
+        return Err(Status::new(Code::Unimplemented, "send this request with POST"));
+    }
+    let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };
+    let connection = (caller, Allowance::new(shared.response_budget.clone()));
+    let context = Context::begin(Arc::clone(&shared), connection, method, encoding, headers)?;
+    // base64 needs four bytes for three.
+    let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
+    let body =
+        body::read(body, headers, bytes_max, shared.limits.body_timeout, &shared.body_budget)
+            .await?;
+    let (sender, mut responses) = mpsc::channel(1);
+    let mut transport = JsonCall { body, is_stream: method.is_stream, responses: sender };
+    if !method.is_stream {
+        Call { context, transport: &mut transport }.serve().await?;
+        return Ok(Response::new(responses.try_recv().expect("it has answered").into()));
+    }
+    if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
+        return Err(Status::invalid("the body has no request"));
+    }
+    tokio::spawn(async move {
+        if let Err(status) = (Call { context, transport: &mut transport }).serve().await {
+            let _ = transport.send(error_chunk(&status)).await;
+        }
+    });
+    // The connection copies each chunk, so its memory stays counted until the next one is wanted.
+    let chunks = stream::unfold((responses, None), |(mut responses, last)| async move {
+        drop(last);
+        let chunk = responses.recv().await?;
+        Some((chunk.clone(), (responses, Some(chunk))))
+    });
+    let mut response = warp::reply::stream(chunks.map(Ok::<_, Infallible>)).into_response();
+    if method.is_endless() {
+        response.extensions_mut().insert(EndlessResponse);
+    }
+    Ok(response)
+}
+
+struct JsonCall {
+    /// The requests that were not received yet.
+    body: Body,
+    is_stream: bool,
+    responses: mpsc::Sender<Bytes>,
+}
+
+impl Transport for JsonCall {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>> {
+        Box::pin(async {
+            match self.is_stream {
+                true => take_document(&mut self.body.bytes),
+                false => Ok(Some(std::mem::take(&mut self.body.bytes))),
+            }
+        })
+    }
+
+    fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        self.responses.send(response).map(|sent| sent.map_err(|_| canceled())).boxed()
+    }
+
+    fn canceled(&mut self) -> BoxFuture<'_, ()> {
+        self.responses.closed().boxed()
+    }
+}
+
+fn error_response(Status { code, message }: Status) -> Response {
+    let json = json!({ "error": message, "message": message, "code": code as u16 });
+    let mut response = Response::new(json.to_string().into());
+    *response.status_mut() = http_status(code);
+    response
+}
+
+/// The last chunk of a stream that fails.
+fn error_chunk(Status { code, message }: &Status) -> Bytes {
+    let http = http_status(*code);
+    let error = json!({
+        "grpc_code": *code as u16,
+        "http_code": http.as_u16(),
+        "message": message,
+        "http_status": http.canonical_reason(),
+    });
+    format!("{}\n", json!({ "error": error })).into()
+}
+
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::Canceled | Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
+        Code::FailedPrecondition => StatusCode::PRECONDITION_FAILED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}

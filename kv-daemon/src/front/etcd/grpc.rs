@@ -1,0 +1,214 @@
+//! Calls over gRPC: each is a stream of HTTP/2 with messages in frames, and a status in its trailers.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use h2::server::SendResponse;
+use h2::{RecvStream, SendStream};
+use tokio::time::{timeout, timeout_at};
+use warp::http::header::CONTENT_TYPE;
+use warp::http::{HeaderMap, Request, Response, StatusCode};
+
+use super::call::{Call, Transport};
+use super::context::Context;
+use super::errors::canceled;
+use super::methods::Method;
+use crate::connection::allowance::{Allowance, Share};
+use crate::connection::body::{BodyFault, time_allowed};
+use crate::connection::http2::ConnectionHandler;
+use crate::connection::tls::Caller;
+use crate::front::shared::Shared;
+use kv_client::grpc::{GRPC, insert_status};
+use kv_proto::encoding::{Encoding, take_frame};
+use kv_proto::status::{Code, Status};
+
+/// About the memory of a call besides its requests: its task, its stream, and a short response.
+const CALL_BYTES: usize = 8 << 10;
+
+pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
+    Arc::new(move |caller| {
+        let (shared, allowance) =
+            (Arc::clone(&shared), Allowance::new(shared.response_budget.clone()));
+        Box::new(move |request, respond| {
+            serve(Arc::clone(&shared), (caller, Arc::clone(&allowance)), request, respond).boxed()
+        })
+    })
+}
+
+async fn serve(
+    shared: Arc<Shared>,
+    connection: (Caller, Arc<Allowance>),
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+) {
+    let (head, requests) = request.into_parts();
+    if !head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(GRPC.as_bytes()))
+    {
+        let mut response = response_head();
+        *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        let why = Status::invalid("HTTP/2 is only for gRPC here: use HTTP/1.1");
+        insert_status(response.headers_mut(), Err(why));
+        let _ = respond.send_response(response, true);
+        return;
+    }
+    let mut responses = Responses { respond, body: None };
+    let served = async {
+        let method = Method::of_grpc(head.uri.path())?;
+        let context = Context::begin(shared, connection, method, Encoding::Grpc, &head.headers)?;
+        drop(head);
+        let memory = context.reserve(CALL_BYTES)?;
+        // Some clients send their first request only after the headers of the response.
+        if method.is_stream {
+            context.check()?;
+            responses.body()?;
+        }
+        let mut stream = GrpcStream {
+            context: &context,
+            requests,
+            buffer: BytesMut::new(),
+            begun: None,
+            memory,
+            responses: &mut responses,
+        };
+        Call { context: Arc::clone(&context), transport: &mut stream }.serve().await
+    };
+    let result = served.await;
+    responses.finish(result);
+}
+
+struct GrpcStream<'a> {
+    context: &'a Context,
+    requests: RecvStream,
+    /// What has arrived of the next requests.
+    buffer: BytesMut,
+    /// Since when the call waits for the rest of the next request.
+    begun: Option<Instant>,
+    memory: Share,
+    responses: &'a mut Responses,
+}
+
+impl GrpcStream<'_> {
+    /// Adds the next piece to the buffer. Returns false if there are no more.
+    async fn fill(&mut self) -> Result<bool, Status> {
+        let piece = match self.requests.data().now_or_never() {
+            Some(piece) => piece,
+            // A stream may pause between two requests for any time.
+            None if self.buffer.is_empty() && self.context.method.is_stream => {
+                self.requests.data().await
+            }
+            None => {
+                let pause = self.context.shared.limits.body_timeout;
+                let begun = *self.begun.get_or_insert_with(Instant::now);
+                let end = (Instant::now() + pause)
+                    .min(begun + time_allowed(self.buffer.len() as u64, pause));
+                timeout_at(end.into(), self.requests.data())
+                    .await
+                    .map_err(|_| BodyFault::TooSlow)?
+            }
+        };
+        let Some(piece) = piece.transpose().map_err(|_| canceled())? else { return Ok(false) };
+        if !self.memory.resize(CALL_BYTES + self.buffer.len() + piece.len()) {
+            return Err(Status::TOO_MANY_REQUESTS);
+        }
+        self.buffer.extend_from_slice(&piece);
+        self.requests.flow_control().release_capacity(piece.len()).map_err(|_| canceled())?;
+        Ok(true)
+    }
+}
+
+impl Transport for GrpcStream<'_> {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>> {
+        Box::pin(async {
+            let bytes_max = self.context.method.request_bytes_max();
+            loop {
+                if let Some(request) = take_frame(&mut self.buffer, bytes_max)? {
+                    self.begun = None;
+                    if self.buffer.is_empty() {
+                        // Otherwise it would keep the memory of its longest request.
+                        self.buffer = BytesMut::new();
+                    }
+                    return Ok(Some(request));
+                }
+                if !self.fill().await? {
+                    return if self.buffer.is_empty() {
+                        Ok(None)
+                    } else {
+                        Err(BodyFault::Broken.into())
+                    };
+                }
+            }
+        })
+    }
+
+    fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        self.responses.send(response, self.context.shared.limits.write_timeout).boxed()
+    }
+
+    fn canceled(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Ok(body) = self.responses.body() {
+                let _ = poll_fn(|cx| body.poll_reset(cx)).await;
+            }
+        })
+    }
+}
+
+/// The sending side of a stream.
+struct Responses {
+    respond: SendResponse<Bytes>,
+    /// `None` until the headers are sent.
+    body: Option<SendStream<Bytes>>,
+}
+
+impl Responses {
+    fn body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
+        let body = match self.body.take() {
+            Some(body) => body,
+            None => self.respond.send_response(response_head(), false).map_err(|_| canceled())?,
+        };
+        Ok(self.body.insert(body))
+    }
+
+    /// Sends as much at a time as the client has room for.
+    async fn send(&mut self, mut rest: Bytes, pause_max: Duration) -> Result<(), Status> {
+        let body = self.body()?;
+        while !rest.is_empty() {
+            body.reserve_capacity(rest.len());
+            while body.capacity() == 0 {
+                match timeout(pause_max, poll_fn(|cx| body.poll_capacity(cx))).await {
+                    Ok(Some(Ok(_))) => {}
+                    Ok(_) => return Err(canceled()),
+                    Err(_) => {
+                        return Err(Status::new(Code::Unavailable, "the client reads too slowly"));
+                    }
+                }
+            }
+            let piece = rest.split_to(body.capacity().min(rest.len()));
+            body.send_data(piece, false).map_err(|_| canceled())?;
+        }
+        Ok(())
+    }
+
+    /// Sends the status. That only fails if the client has left.
+    fn finish(mut self, result: Result<(), Status>) {
+        if let Some(mut body) = self.body {
+            let mut trailers = HeaderMap::new();
+            insert_status(&mut trailers, result);
+            let _ = body.send_trailers(trailers);
+        } else {
+            let mut response = response_head();
+            insert_status(response.headers_mut(), result);
+            let _ = self.respond.send_response(response, true);
+        }
+    }
+}
+
+fn response_head() -> Response<()> {
+    let mut response = Response::new(());
+    response.headers_mut().insert(CONTENT_TYPE, GRPC.clone());
+    response
+}

@@ -1,0 +1,121 @@
+//! Reads, writes and deletes keys, and compacts their history. What the store has no request for
+//! becomes a transaction with one operation.
+
+use std::sync::Arc;
+
+use super::context::Context;
+use super::errors::{internal, of_reason};
+use super::{convert, transaction};
+use kv_proto::request_op::Request as Op;
+use kv_proto::response_op::Response;
+use kv_proto::status::{Code, Status};
+use kv_proto::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
+};
+use kv_service::request::{Answer, Condition, ReadLevel, Request};
+use kv_service::store::command::{Refusal, routing_key};
+
+/// The largest answer with several keys.
+pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<RangeResponse, Status> {
+    let level = match request.serializable {
+        true => ReadLevel::Stale { max_stale: None },
+        false => ReadLevel::Linearizable,
+    };
+    if !convert::is_plain_get(&request) {
+        return Box::pin(query(context, request, level)).await;
+    }
+    let get = Request::Get { key: convert::key(&request.key)?, revision: None, level };
+    let Answer::Got { record, revision } = context.ask(get).await? else { return Err(internal()) };
+    Ok(convert::get_response(context.header_at(revision), request.key, record))
+}
+
+/// Reads a view of the store, which has none of the limits of a transaction.
+async fn query(
+    context: Arc<Context>,
+    request: RangeRequest,
+    level: ReadLevel,
+) -> Result<RangeResponse, Status> {
+    let query = convert::query(&request)?;
+    let store = context.view(level).await?;
+    context.allow_range(&query.range)?;
+    if let Some(ownership) = store.ownership()
+        && routing_key(&query.range).is_some_and(|key| !ownership.serves(key))
+    {
+        // A transaction is forwarded to the cluster that has the keys.
+        return match execute(context, Op::RequestRange(request)).await? {
+            (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
+            _ => Err(internal()),
+        };
+    }
+    let header = context.header_at(store.revision());
+    let read = async move {
+        match store.query(&query, RESPONSE_BYTES_MAX) {
+            Ok(listed) => Ok(convert::range_response(header, listed)),
+            Err(Refusal::ResultsTooLarge) => Err(Status::new(
+                Code::ResourceExhausted,
+                "the range has more than 256 MiB; read it in parts, with a limit",
+            )),
+            Err(refusal) => Err(of_reason(refusal.into())),
+        }
+    };
+    context.run(true, read).await
+}
+
+pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutResponse, Status> {
+    if request.lease != 0 || request.prev_kv || request.ignore_value || request.ignore_lease {
+        return match Box::pin(execute(context, Op::RequestPut(request))).await? {
+            (header, Response::ResponsePut(response)) => Ok(PutResponse { header, ..response }),
+            _ => Err(internal()),
+        };
+    }
+    let (key, value) = (convert::key(&request.key)?, request.value);
+    let put = Request::Put { key, value, condition: Condition::default() };
+    let Answer::Put { revision, .. } = context.ask(put).await? else { return Err(internal()) };
+    Ok(PutResponse { header: context.header_at(revision), prev_kv: None })
+}
+
+pub async fn delete_range(
+    context: Arc<Context>,
+    request: DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, Status> {
+    match execute(context, Op::RequestDeleteRange(request)).await? {
+        (header, Response::ResponseDeleteRange(response)) => {
+            Ok(DeleteRangeResponse { header, ..response })
+        }
+        _ => Err(internal()),
+    }
+}
+
+async fn execute(
+    context: Arc<Context>,
+    operation: Op,
+) -> Result<(Option<ResponseHeader>, Response), Status> {
+    let success = vec![RequestOp { request: Some(operation) }];
+    let mut all = transaction::txn(context, TxnRequest { success, ..Default::default() }).await?;
+    Ok((all.header, all.responses.pop().and_then(|it| it.response).ok_or_else(internal)?))
+}
+
+pub async fn compact(
+    context: Arc<Context>,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, Status> {
+    let revision = u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?;
+    let view = context.view(ReadLevel::Linearizable).await;
+    let (mut oldest, current) = view.map(|store| (store.oldest_revision(), store.revision()))?;
+    if current < revision {
+        return Err(Status::FUTURE_REVISION);
+    }
+    if revision <= oldest && oldest != 0 {
+        return Err(Status::COMPACTED);
+    }
+    while oldest < revision {
+        oldest = match context.ask(Request::Compact { revision }).await? {
+            Answer::Compacted { oldest: now } if oldest < now => now,
+            _ => return Err(internal()),
+        };
+    }
+    Ok(CompactionResponse { header: context.header() })
+}

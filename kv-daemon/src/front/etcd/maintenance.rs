@@ -1,0 +1,144 @@
+//! The methods for operators: status, alarms, checksums, backups, and compacting the log.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::StreamExt;
+use raft_core::replica::SnapshotFailure;
+
+use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
+use super::context::{Context, TIMEOUT};
+use super::convert;
+use super::errors::of_failure;
+use kv_proto::alarm_request::AlarmAction;
+use kv_proto::status::{Code, Status};
+use kv_proto::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    ETCD_VERSION, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotResponse,
+    StatusRequest, StatusResponse,
+};
+use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
+use kv_service::store::Store;
+
+/// How much of a backup one response has. It leaves room for the header in a short message.
+const BLOB_BYTES: usize = SHORT_MESSAGE_BYTES_MAX - 100;
+
+pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
+    let (serving, me) = (context.serving()?, context.shared.node.me.node_id);
+    let (status, store) = (serving.handle.status(), serving.store.view());
+    let (_, history_bytes) = store.history_size();
+    let no_leader = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
+    let no_space = is_full(&context)?.then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
+    Ok(StatusResponse {
+        header: context.header(),
+        version: ETCD_VERSION.to_owned(),
+        // etcdctl divides by this.
+        db_size: (store.used_bytes() + history_bytes).max(1) as i64,
+        db_size_in_use: store.used_bytes() as i64,
+        leader: status.leader().map_or(0, |id| id.0),
+        raft_index: status.core.committed.0,
+        raft_term: status.core.term.0,
+        raft_applied_index: status.core.applied.0,
+        errors: no_leader.into_iter().chain(no_space).collect(),
+        is_learner: !status.core.membership.is_voter(me),
+    })
+}
+
+/// The only alarm is a full store or disk. It begins and ends by itself.
+pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+    let member_id = context.shared.node.me.node_id.0;
+    let alarms = match (request.action(), is_full(&context)?) {
+        (AlarmAction::Activate, _) => {
+            return Err(Status::new(Code::Unimplemented, "only the node itself raises alarms"));
+        }
+        (AlarmAction::Deactivate, true) => return Err(Status::NO_SPACE),
+        (AlarmAction::Get, true) if request.alarm() != AlarmType::Corrupt => {
+            vec![AlarmMember { member_id, alarm: AlarmType::Nospace.into() }]
+        }
+        _ => Vec::new(),
+    };
+    Ok(AlarmResponse { header: context.header(), alarms })
+}
+
+fn is_full(context: &Context) -> Result<bool, Status> {
+    let quota = &context.shared.node.quota;
+    // The write that would reach the quota is refused, so a little is always left.
+    Ok(quota.may_exceed(quota.bytes_max / 100) || !context.serving()?.handle.status().disk_has_room)
+}
+
+pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
+    let store = context.serving()?.store.view();
+    let header = context.header_at(store.revision());
+    Ok(HashResponse { header, hash: context.run(true, async move { store.digest() as u32 }).await })
+}
+
+pub async fn hash_kv(
+    context: Arc<Context>,
+    request: HashKvRequest,
+) -> Result<HashKvResponse, Status> {
+    let store = context.serving()?.store.view();
+    let revision = convert::positive(request.revision).unwrap_or(store.revision());
+    if store.revision() < revision {
+        return Err(Status::FUTURE_REVISION);
+    }
+    let header = context.header_at(store.revision());
+    let compact_revision = match store.oldest_revision() {
+        0 => -1,
+        oldest => oldest as i64,
+    };
+    let hash = context.run(true, checksum(store, revision)).await?;
+    Ok(HashKvResponse { header, hash, compact_revision })
+}
+
+/// The CRC-32 of all keys and records at a revision.
+async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
+    let mut crc = crc32fast::Hasher::new();
+    let mut query = ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() };
+    loop {
+        let page = store.list_at(&query, revision).map_err(|_| Status::COMPACTED)?;
+        for (key, Record { value, create_revision, mod_revision, version, .. }) in page.items {
+            for number in [key.len() as u64, create_revision, mod_revision, version] {
+                crc.update(&number.to_le_bytes());
+            }
+            crc.update(&key);
+            crc.update(&value);
+        }
+        query.after = page.next;
+        if query.after.is_none() {
+            return Ok(crc.finalize());
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Sends the same file as `GET /backup`.
+pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
+    let backup = call.context.shared.backup(Instant::now() + TIMEOUT).await;
+    let (revision, pieces) = backup.map_err(of_failure)?;
+    let (header, mut pieces) = (call.context.header_at(revision), pin!(pieces));
+    while let Some(piece) = pieces.next().await {
+        for blob in piece.chunks(BLOB_BYTES) {
+            call.send(SnapshotResponse { header, blob: piece.slice_ref(blob) }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Takes a snapshot, after which old log files are deleted.
+pub async fn defragment(
+    context: Arc<Context>,
+    _: DefragmentRequest,
+) -> Result<DefragmentResponse, Status> {
+    match context.serving()?.handle.snapshot_now().await {
+        Ok(_) | Err(SnapshotFailure::NothingNew) => {
+            Ok(DefragmentResponse { header: context.header() })
+        }
+        Err(SnapshotFailure::InProgress | SnapshotFailure::Restoring) => Err(Status::new(
+            Code::Unavailable,
+            "a snapshot is in progress; wait until it has ended",
+        )),
+        Err(SnapshotFailure::Failed(why)) => Err(Status::new(Code::Internal, why.to_string())),
+        Err(SnapshotFailure::Stopped) => Err(Status::STOPPED),
+    }
+}

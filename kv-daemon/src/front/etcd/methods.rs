@@ -1,0 +1,162 @@
+//! The table of all methods: their names and paths, who may call them, and their handlers.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use super::call::Call;
+use super::context::Context;
+use super::{keys, leases, maintenance, members, transaction, watch};
+use crate::front::access::Role::{self, Admin, Read, Write};
+use kv_client::token::Credentials;
+use kv_proto::status::{Code, Status};
+use kv_proto::{AuthenticateRequest, AuthenticateResponse};
+
+/// The longest request with values. This is the most that etcd recommends; its default is 1.5 MiB.
+const KV_REQUEST_BYTES_MAX: usize = 10 << 20;
+const OTHER_REQUEST_BYTES_MAX: usize = 64 << 10;
+
+type Handler = for<'a> fn(Call<'a>) -> BoxFuture<'a, Result<(), Status>>;
+
+pub struct Method {
+    /// The service and the method of `etcd.proto`.
+    pub name: &'static str,
+    /// The path for JSON, after `/v3/`.
+    path: &'static str,
+    /// What a token needs. The handler checks the keys. `None`: no token is needed.
+    pub role: Option<Role>,
+    /// Whether it can have several responses.
+    pub is_stream: bool,
+    pub handler: Handler,
+}
+
+/// They are searched in this order, so the most frequent ones come first.
+static METHODS: &[Method] = &[
+    unary("KV/Range", "kv/range", Some(Read), |it| it.answer(keys::range)),
+    unary("KV/Put", "kv/put", Some(Write), |it| it.answer(keys::put)),
+    unary("KV/Txn", "kv/txn", Some(Read), |it| it.answer(transaction::txn)),
+    unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| it.answer(keys::delete_range)),
+    unary("KV/Compact", "kv/compaction", Some(Admin), |it| it.answer(keys::compact)),
+    stream("Watch/Watch", "watch", Some(Read), |it| watch::watch(it).boxed()),
+    unary("Lease/LeaseGrant", "lease/grant", Some(Write), |it| it.answer(leases::grant)),
+    unary("Lease/LeaseRevoke", "lease/revoke", Some(Write), |it| it.answer(leases::revoke)),
+    stream("Lease/LeaseKeepAlive", "lease/keepalive", Some(Write), |it| {
+        leases::keep_alive(it).boxed()
+    }),
+    unary("Lease/LeaseTimeToLive", "lease/timetolive", Some(Read), |it| {
+        it.answer(leases::time_to_live)
+    }),
+    unary("Lease/LeaseLeases", "lease/leases", Some(Read), |it| it.answer(leases::list)),
+    unary("Cluster/MemberList", "cluster/member/list", Some(Read), |it| it.answer(members::list)),
+    unary("Cluster/MemberAdd", "cluster/member/add", Some(Admin), |it| it.answer(members::add)),
+    unary("Cluster/MemberRemove", "cluster/member/remove", Some(Admin), |it| {
+        it.answer(members::remove)
+    }),
+    unary("Cluster/MemberUpdate", "cluster/member/update", Some(Admin), |it| {
+        it.answer(members::update)
+    }),
+    unary("Cluster/MemberPromote", "cluster/member/promote", Some(Admin), |it| {
+        it.answer(members::promote)
+    }),
+    unary("Maintenance/MoveLeader", "maintenance/transfer-leadership", Some(Admin), |it| {
+        it.answer(members::move_leader)
+    }),
+    unary("Maintenance/Status", "maintenance/status", Some(Read), |it| {
+        it.answer(maintenance::status)
+    }),
+    unary("Maintenance/Alarm", "maintenance/alarm", Some(Read), |it| it.answer(maintenance::alarm)),
+    unary("Maintenance/Hash", "maintenance/hash", Some(Admin), |it| it.answer(maintenance::hash)),
+    unary("Maintenance/HashKV", "maintenance/hashkv", Some(Admin), |it| {
+        it.answer(maintenance::hash_kv)
+    }),
+    stream("Maintenance/Snapshot", "maintenance/snapshot", Some(Admin), |it| {
+        maintenance::snapshot(it).boxed()
+    }),
+    unary("Maintenance/Defragment", "maintenance/defragment", Some(Admin), |it| {
+        it.answer(maintenance::defragment)
+    }),
+    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.answer(authenticate)),
+];
+
+const fn unary(
+    name: &'static str,
+    path: &'static str,
+    role: Option<Role>,
+    handler: Handler,
+) -> Method {
+    Method { name, path, role, is_stream: false, handler }
+}
+
+const fn stream(
+    name: &'static str,
+    path: &'static str,
+    role: Option<Role>,
+    handler: Handler,
+) -> Method {
+    Method { name, path, role, is_stream: true, handler }
+}
+
+impl Method {
+    pub fn of_grpc(path: &str) -> Result<&'static Method, Status> {
+        let name = path.strip_prefix("/etcdserverpb.");
+        METHODS.iter().find(|it| Some(it.name) == name).ok_or_else(|| unknown(Code::Unimplemented))
+    }
+
+    pub fn of_json(path: &str) -> Result<&'static Method, Status> {
+        let versions = ["/v3/", "/v3beta/", "/v3alpha/"];
+        let path = versions.iter().find_map(|it| path.strip_prefix(it)).unwrap_or_default();
+        let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
+        METHODS.iter().find(|it| it.path == path).ok_or_else(|| unknown(Code::NotFound))
+    }
+
+    pub fn request_bytes_max(&self) -> usize {
+        if self.name.starts_with("KV/") { KV_REQUEST_BYTES_MAX } else { OTHER_REQUEST_BYTES_MAX }
+    }
+
+    /// Whether its responses go on after the last request.
+    pub fn is_endless(&self) -> bool {
+        self.path == "watch"
+    }
+}
+
+fn unknown(code: Code) -> Status {
+    Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists those that it does")
+}
+
+/// The password of a name is its token. So the answer is valid on every node, and does not expire.
+async fn authenticate(
+    context: Arc<Context>,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse, Status> {
+    let tokens = context.shared.tokens.as_ref().ok_or(Status::AUTH_NOT_ENABLED)?;
+    let credentials = Credentials { name: Some(request.name), token: request.password };
+    tokens.get().find(&credentials).ok_or(Status::AUTH_FAILED)?;
+    Ok(AuthenticateResponse { header: context.header(), token: credentials.token })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_methods_are_those_of_the_description() {
+        let (mut service, mut described) = ("", BTreeSet::new());
+        for line in include_str!("../../../proto/etcd.proto").lines() {
+            match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
+                ["service", name, ..] => service = name,
+                ["rpc", name, ..] => {
+                    described
+                        .insert((format!("{service}/{name}"), line.contains("returns (stream")));
+                }
+                _ => {}
+            }
+        }
+        assert_eq!(
+            described,
+            METHODS.iter().map(|it| (it.name.to_owned(), it.is_stream)).collect()
+        );
+    }
+}

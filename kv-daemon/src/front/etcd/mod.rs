@@ -1,0 +1,25 @@
+//! The API of etcd, version 3 (`docs/etcd.md`). It translates to requests of `kv-service`.
+//!
+//! ```text
+//! grpc, gateway    make a call from a stream of HTTP/2, or from a request with JSON
+//! methods          finds the handler of the call
+//! call             receives its requests and sends its responses
+//! context          checks the token; gives a handler the node, and the memory of the connection
+//! keys, transaction, watch, leases, members, maintenance    the handlers
+//! convert          keys, ranges and records
+//! errors           gives each failure the code and the text that etcd has for it
+//! ```
+
+mod call;
+mod context;
+mod convert;
+mod errors;
+pub mod gateway;
+pub mod grpc;
+mod keys;
+mod leases;
+mod maintenance;
+mod members;
+mod methods;
+mod transaction;
+mod watch;

@@ -1,0 +1,181 @@
+//! A stream with many watches: creates and cancels them, and reports their progress. `watcher` reads and
+//! sends the events of each.
+
+mod watcher;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, SelectAll};
+use tokio::time::{MissedTickBehavior, interval};
+
+use self::watcher::{Progress, Watcher};
+use super::call::Call;
+use super::errors::canceled;
+use kv_proto::status::{Code, Status};
+use kv_proto::watch_request::RequestUnion;
+use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
+use kv_service::request::ReadLevel;
+
+/// The id in a response that is not about an existing watch.
+const NO_WATCH: i64 = -1;
+/// How often a stream checks whether it has to end.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a watch with `progress_notify` is without a response. This is what kubeadm sets for etcd.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+struct WatchStream<'a> {
+    call: Call<'a>,
+    watchers: BTreeMap<i64, Watcher>,
+    /// Yields the id of a watch when it may have events.
+    woken: SelectAll<BoxStream<'static, i64>>,
+    /// The lowest id that this node has not chosen yet.
+    next_id: i64,
+}
+
+pub async fn watch(call: Call<'_>) -> Result<(), Status> {
+    let mut stream =
+        WatchStream { call, watchers: BTreeMap::new(), woken: SelectAll::new(), next_id: 0 };
+    let mut check = interval(CHECK_INTERVAL);
+    check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            request = next_request(&mut stream.call) => stream.handle(request?).await?,
+            Some(id) = stream.woken.next() => drop(stream.advance(id, u64::MAX).await?),
+            _ = check.tick() => stream.notify_of_progress().await?,
+        }
+        // Requests and events may be ready for a long time without a pause.
+        tokio::task::consume_budget().await;
+    }
+}
+
+/// After the last request the watches go on, until the client cancels the call.
+async fn next_request(call: &mut Call<'_>) -> Result<WatchRequest, Status> {
+    if let Some(request) = call.receive().await? {
+        return Ok(request);
+    }
+    call.transport.canceled().await;
+    Err(canceled())
+}
+
+impl WatchStream<'_> {
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
+            Some(RequestUnion::CancelRequest(request)) => {
+                self.cancel(request.watch_id, WatchResponse::default()).await
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.report_progress(NO_WATCH, self.watchers.keys().copied().collect()).await
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        let context = Arc::clone(&self.call.context);
+        // Otherwise a follower could send a write that was acknowledged before the watch began.
+        let level = match request.start_revision == 0 {
+            true => ReadLevel::Linearizable,
+            false => ReadLevel::Stale { max_stale: None },
+        };
+        let revision = context.view(level).await?.revision();
+        let mut response = WatchResponse {
+            header: context.header_at(revision),
+            created: true,
+            ..Default::default()
+        };
+        match self
+            .choose_id(request.watch_id)
+            .and_then(|id| Watcher::open(&context, id, request, revision))
+        {
+            Ok((watcher, woken)) => {
+                response.watch_id = watcher.id;
+                self.watchers.insert(watcher.id, watcher);
+                self.woken.push(woken);
+            }
+            Err(Status { code, message }) => {
+                (response.watch_id, response.canceled) = (NO_WATCH, true);
+                // etcd sends the errors of gRPC as Go prints them, and clients compare this text.
+                response.cancel_reason = match code {
+                    Code::Unknown => message.into_owned(),
+                    _ => format!("rpc error: code = {code:?} desc = {message}"),
+                };
+            }
+        }
+        self.call.send(response).await
+    }
+
+    fn choose_id(&mut self, wanted: i64) -> Result<i64, Status> {
+        if wanted == 0 {
+            while self.watchers.contains_key(&self.next_id) {
+                self.next_id += 1;
+            }
+            self.next_id += 1;
+            return Ok(self.next_id - 1);
+        }
+        if wanted == NO_WATCH || self.watchers.contains_key(&wanted) {
+            return Err(Status::new(
+                Code::Unknown,
+                "mvcc: duplicate watch ID provided on the WatchStream",
+            ));
+        }
+        Ok(wanted)
+    }
+
+    /// Ends a watch, if it exists. `why` has the fields that tell the client the reason.
+    async fn cancel(&mut self, watch_id: i64, why: WatchResponse) -> Result<(), Status> {
+        if self.watchers.remove(&watch_id).is_none() {
+            return Ok(());
+        }
+        let header = self.call.context.header();
+        self.call.send(WatchResponse { header, watch_id, canceled: true, ..why }).await
+    }
+
+    /// Sends the next events of a watch, but none after the revision `last`. Returns whether it has more
+    /// up to there.
+    async fn advance(&mut self, id: i64, last: u64) -> Result<bool, Status> {
+        self.call.context.check()?;
+        let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
+        match watcher.send_next(&mut self.call, last).await? {
+            Progress::Before(next) => Ok(next <= last),
+            Progress::Ended(why) => self.cancel(id, why).await.map(|()| false),
+        }
+    }
+
+    /// Sends the events of these watches up to the current revision, and then that revision. A client that
+    /// reconnects continues after it, so it must not be above or below the position of any of them.
+    async fn report_progress(&mut self, watch_id: i64, ids: Vec<i64>) -> Result<(), Status> {
+        let revision = self.call.context.shared.node.revision();
+        for id in &ids {
+            while self.advance(*id, revision).await? {
+                tokio::task::yield_now().await;
+            }
+            tokio::task::consume_budget().await;
+        }
+        let begins_later = |id| self.watchers.get(id).is_some_and(|it| revision + 1 < it.start);
+        let has_ended = watch_id != NO_WATCH && !self.watchers.contains_key(&watch_id);
+        if has_ended || ids.iter().any(begins_later) {
+            return Ok(());
+        }
+        let header = self.call.context.header_at(revision);
+        self.call.send(WatchResponse { header, watch_id, ..Default::default() }).await
+    }
+
+    async fn notify_of_progress(&mut self) -> Result<(), Status> {
+        self.call.context.check()?;
+        let (now, mut due) = (Instant::now(), Vec::new());
+        for watcher in self.watchers.values_mut() {
+            if watcher.wants_progress && watcher.last_response + PROGRESS_INTERVAL <= now {
+                watcher.last_response = now;
+                due.push(watcher.id);
+            }
+        }
+        for id in due {
+            self.report_progress(id, vec![id]).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,220 @@
+//! One watch of a stream: reads its events from the history, and sends them.
+//!
+//! A client of etcd continues after the revision of its last event. So the events of one revision are
+//! never split between responses, except into fragments that the client has asked for.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, AbortHandle, BoxStream};
+
+use crate::connection::allowance::Share;
+use crate::front::etcd::call::{Call, MEMORY_INTERVAL};
+use crate::front::etcd::context::Context;
+use crate::front::etcd::convert;
+use crate::front::etcd::errors::of_reason;
+use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
+use crate::watches::OpenWatch;
+use kv_proto::event::EventType;
+use kv_proto::status::{Code, Status};
+use kv_proto::watch_create_request::FilterType;
+use kv_proto::{KeyValue, WatchCreateRequest, WatchResponse};
+use kv_service::request::{Event, EventId, Reason};
+use kv_service::store::Compacted;
+use kv_service::store::command::routing_key;
+use kv_service::store::shared::SharedStore;
+use kv_service::watch::Watch;
+
+/// The size of a response with several revisions, and of a fragment with several events. Most clients
+/// refuse messages of more than 4 MiB.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// About the memory of a watch besides its keys.
+const WATCH_BYTES: usize = 1 << 10;
+/// About the memory of an event besides its keys and values.
+const EVENT_BYTES: usize = 512;
+
+pub struct Watcher {
+    pub id: i64,
+    /// The first revision that it wants.
+    pub start: u64,
+    pub wants_progress: bool,
+    pub last_response: Instant,
+    wants_puts: bool,
+    wants_deletes: bool,
+    wants_previous: bool,
+    wants_fragments: bool,
+    watch: Watch,
+    open: Arc<OpenWatch>,
+    /// The memory that the next events were found to need, while there is not enough.
+    missing_bytes: usize,
+    /// Ends the stream that [`Watcher::open`] has returned.
+    stop_waking: AbortHandle,
+    _memory: Share,
+}
+
+pub enum Progress {
+    /// All events before this revision were sent.
+    Before(u64),
+    /// The watch cannot go on. The response says why.
+    Ended(WatchResponse),
+}
+
+impl Watcher {
+    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields its id whenever
+    /// it may have events.
+    pub fn open(
+        context: &Context,
+        id: i64,
+        request: WatchCreateRequest,
+        revision: u64,
+    ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
+        // Copies, so that the watch does not keep the buffer of the request. No key is the lowest one.
+        let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
+        let range = convert::range(&key, &Bytes::copy_from_slice(&request.range_end))?;
+        if !range.ends_after(&range.start) {
+            return Err(Status::new(Code::Unknown, "mvcc: watcher range is empty"));
+        }
+        context.allow_range(&range)?;
+        let ownership = context.serving()?.store.ownership();
+        if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
+            return Err(of_reason(Reason::Moved(Box::new(moved))));
+        }
+        let memory = context.reserve(WATCH_BYTES + 2 * key.len() + request.range_end.len())?;
+        let open = Arc::new(OpenWatch::new(Arc::clone(&context.shared.node), range.clone()));
+        let changes = stream::unfold(Arc::clone(&open), move |open| async move {
+            open.changed().await;
+            Some((id, open))
+        });
+        let (woken, stop_waking) = stream::abortable(stream::iter([id]).chain(changes));
+        let start = match request.start_revision {
+            0 => revision + 1,
+            start => start.max(0) as u64,
+        };
+        let watcher = Watcher {
+            id,
+            start,
+            wants_progress: request.progress_notify,
+            last_response: Instant::now(),
+            wants_puts: request.filters().all(|it| it != FilterType::Noput),
+            wants_deletes: request.filters().all(|it| it != FilterType::Nodelete),
+            wants_previous: request.prev_kv,
+            wants_fragments: request.fragment,
+            watch: Watch::from(range, EventId { revision: start, number: 0 }),
+            open,
+            missing_bytes: 0,
+            stop_waking,
+            _memory: memory,
+        };
+        Ok((watcher, woken.boxed()))
+    }
+
+    /// Sends the next events, but none after the revision `last`. If there are more, the watch is woken.
+    pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Progress, Status> {
+        if self.open.has_ended() {
+            return Err(Status::NO_LEADER);
+        }
+        let Ok(mut share) = call.context.reserve(self.missing_bytes) else {
+            tokio::time::sleep(MEMORY_INTERVAL).await;
+            return Ok(self.rewind(self.watch.next().revision));
+        };
+        let events = match self.read(&call.context.serving()?.store, last) {
+            Ok(events) => events,
+            Err(Compacted { oldest }) => {
+                let compact_revision = oldest as i64;
+                return Ok(Progress::Ended(WatchResponse {
+                    compact_revision,
+                    ..Default::default()
+                }));
+            }
+        };
+        let next = self.watch.next().revision;
+        let Some(first) = events.first() else { return Ok(Progress::Before(next)) };
+        let bytes = events.iter().map(size).sum();
+        if RESPONSE_BYTES_MAX < bytes && 1 < events.len() && !self.wants_fragments {
+            let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
+            return Ok(Progress::Ended(WatchResponse { cancel_reason, ..Default::default() }));
+        }
+        // A watch that waits for memory keeps no events. It reads them again.
+        self.missing_bytes = if share.resize(bytes) { 0 } else { bytes };
+        if self.missing_bytes != 0 {
+            return Ok(self.rewind(first.id.revision));
+        }
+        let (share, header) = (Arc::new(share), call.context.header_at(next - 1));
+        let mut rest = events.into_iter();
+        while rest.len() != 0 {
+            let count =
+                if self.wants_fragments { fitting(rest.as_slice().chunks(1)) } else { rest.len() };
+            let events = rest.by_ref().take(count).map(translate).collect();
+            let (watch_id, fragment) = (self.id, rest.len() != 0);
+            let response =
+                WatchResponse { header, watch_id, events, fragment, ..Default::default() };
+            call.send_with(response, Arc::clone(&share)).await?;
+        }
+        self.last_response = Instant::now();
+        Ok(Progress::Before(next))
+    }
+
+    /// Reads the events for one response. They are whole revisions, up to `last`.
+    fn read(&mut self, store: &SharedStore, last: u64) -> Result<Vec<Event>, Compacted> {
+        let mut events = self.open.read(&mut self.watch, store)?;
+        // The read may have stopped inside a revision. If that is the first with events, read its rest.
+        while events.first().is_some_and(|first| first.id.revision == self.watch.next().revision) {
+            events.extend(self.open.read(&mut self.watch, store)?);
+        }
+        events.retain(|it| if it.record.is_some() { self.wants_puts } else { self.wants_deletes });
+        if !self.wants_previous {
+            events.iter_mut().for_each(|event| event.previous = None);
+        }
+        let last = last.min(self.watch.next().revision - 1);
+        let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
+        let count = fitting(revisions.take_while(|it| it[0].id.revision <= last));
+        if let Some(left_out) = events.get(count) {
+            self.rewind(left_out.id.revision);
+        }
+        events.truncate(count);
+        Ok(events)
+    }
+
+    fn rewind(&mut self, revision: u64) -> Progress {
+        self.open.rewind(&mut self.watch, revision);
+        Progress::Before(revision)
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.stop_waking.abort();
+    }
+}
+
+/// The number of events in as many of these groups as fit into one response. The first always fits.
+fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
+    let (mut count, mut bytes) = (0, 0);
+    for group in groups {
+        bytes += group.iter().map(size).sum::<usize>();
+        if BATCH_BYTES_MAX < bytes && count != 0 {
+            break;
+        }
+        count += group.len();
+    }
+    count
+}
+
+fn size(event: &Event) -> usize {
+    let values = event.record.iter().chain(&event.previous).map(|it| it.value.len());
+    EVENT_BYTES + 2 * event.key.len() + values.sum::<usize>()
+}
+
+fn translate(Event { id, key, record, previous }: Event) -> kv_proto::Event {
+    let prev_kv = previous.map(|record| convert::key_value((key.clone(), record)));
+    let (kind, kv) = match record {
+        Some(record) => (EventType::Put, convert::key_value((key, record))),
+        None => (
+            EventType::Delete,
+            KeyValue { key, mod_revision: id.revision as i64, ..Default::default() },
+        ),
+    };
+    kv_proto::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
+}

@@ -1,0 +1,105 @@
+//! The state that all APIs share: the node, the tokens, and the limits for all clients together.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use raft_core::types::LogPosition;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::access::{Access, Denied, Tokens};
+use crate::config::HttpLimits;
+use crate::connection::body::Budget;
+use crate::connection::workers::spawn_on;
+use crate::node::{KvNode, RequestOrigin};
+use crate::observe::etcd_calls::EtcdCalls;
+use kv_client::from_files::FromFiles;
+use kv_service::backup::{BackupEncoder, BackupInfo};
+use kv_service::request::{Failure, ListQuery, ListShape, ReadLevel, Reason, Request};
+use kv_service::store::Store;
+
+/// How many backups may be sent at a time. Each holds a view of the store, which keeps deleted values
+/// in memory until everything is sent.
+const BACKUPS_MAX: usize = 4;
+
+pub struct Shared {
+    pub node: Arc<KvNode>,
+    pub limits: HttpLimits,
+    /// Limits the memory of all large uploads together.
+    pub body_budget: Budget,
+    /// Limits the memory of all large JSON responses and all calls of etcd's API together. Raw values do
+    /// not count, because the store shares them.
+    pub response_budget: Budget,
+    /// The tokens of clients; `None`: they need none.
+    pub tokens: Option<FromFiles<Tokens>>,
+    pub etcd_calls: EtcdCalls,
+    backups: Arc<Semaphore>,
+    /// For work that would delay other connections of a thread, or the messages of other nodes.
+    background: Handle,
+}
+
+impl Shared {
+    /// Call this on a runtime that serves no connections, because requests that take long will run on it.
+    pub fn new(node: Arc<KvNode>, limits: HttpLimits, tokens: Option<FromFiles<Tokens>>) -> Shared {
+        Shared {
+            node,
+            body_budget: Budget::new(limits.bodies_bytes_max),
+            response_budget: Budget::new(limits.bodies_bytes_max),
+            limits,
+            tokens,
+            etcd_calls: EtcdCalls::default(),
+            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            background: Handle::current(),
+        }
+    }
+
+    /// Checks that the token of a request was not removed or changed since the request began.
+    pub fn check_token(&self, access: Option<&Access>) -> Result<(), Denied> {
+        match self.tokens.as_ref().zip(access) {
+            Some((tokens, access)) if !tokens.get().contains(access) => Err(Denied::UnknownToken),
+            _ => Ok(()),
+        }
+    }
+
+    /// A view of the store as it is now, which later writes do not change. It has every write that was
+    /// acknowledged before, unless `level` allows a stale one.
+    pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
+        let query = ListQuery { shape: ListShape::Count, limit: 1, ..ListQuery::default() };
+        let request = Request::List { query, revision: None, level };
+        self.node.ask(request, deadline, RequestOrigin::default()).await?;
+        Ok(self.node.require_serving().map_err(Failure::without_outcome)?.store.view())
+    }
+
+    /// Begins a backup. Returns its revision, and the pieces of its file.
+    pub async fn backup(
+        &self,
+        deadline: Instant,
+    ) -> Result<(u64, impl Stream<Item = Bytes> + use<>), Failure> {
+        let permit = Arc::clone(&self.backups).try_acquire_owned();
+        let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
+        let store = self.view(deadline, ReadLevel::Linearizable).await?;
+        let serving = self.node.require_serving().map_err(Failure::without_outcome)?;
+        let status = serving.handle.status();
+        let last = LogPosition::new(status.core.applied, status.core.term);
+        let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
+        let info = BackupInfo::new(&store, serving.cluster.to_string(), created, last);
+        let encoder = BackupEncoder::new(&store, info);
+        let pieces = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
+            tokio::task::yield_now().await;
+            Some((encoder.next_piece()?, (encoder, permit)))
+        });
+        Ok((store.revision(), pieces))
+    }
+
+    /// Carries out work that takes long on a thread that serves no connections.
+    pub fn in_background<F>(&self, work: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let background = self.background.clone();
+        Box::pin(async move { spawn_on(&background, work).await })
+    }
+}

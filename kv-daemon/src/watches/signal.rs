@@ -1,0 +1,29 @@
+//! Tells a watch that it has changes to read, and from which revision on.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::Notify;
+
+#[derive(Debug, Default)]
+pub struct Signal {
+    notify: Notify,
+    /// The lowest revision that was given to `raise` since the last `take`. 0 for a new watch.
+    first_unread: AtomicU64,
+}
+
+impl Signal {
+    /// There may be changes at this revision or later.
+    pub fn raise(&self, revision: u64) {
+        self.first_unread.fetch_min(revision, Ordering::AcqRel);
+        self.notify.notify_one();
+    }
+
+    pub async fn raised(&self) {
+        self.notify.notified().await;
+    }
+
+    /// The revision from which the watch has to read; `u64::MAX` if there were no changes.
+    pub fn take(&self) -> u64 {
+        self.first_unread.swap(u64::MAX, Ordering::AcqRel)
+    }
+}

@@ -1,0 +1,144 @@
+//! Clients that misuse HTTP/2 and gRPC. The node refuses them, its memory stays bounded, and another
+//! client is served.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use kv_proto::encoding::Encoding;
+use kv_proto::status::Code;
+use kv_proto::{PutResponse, RangeRequest, WatchRequest};
+use serde_json::json;
+
+use crate::support::cluster::Cluster;
+use crate::support::etcd::{Grpc, message};
+use crate::support::http::Request;
+use crate::support::one_node::OneNode;
+use crate::support::random::Random;
+use crate::support::{TIMEOUT, wait_until};
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RESET: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 4;
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// The frames that begin a call, and send these bytes.
+fn call(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
+    let path = format!("/etcdserverpb.{method}");
+    // POST, http, the path and the content type, by their numbers in the table of HPACK.
+    let headers =
+        [&[0x83, 0x86, 4, path.len() as u8], path.as_bytes(), b"\x0f\x10\x10application/grpc"];
+    [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()
+}
+
+/// Sends frames until the node closes the connection or stops reading. Never reads.
+fn flood(port: u16, frames: &[u8]) -> TcpStream {
+    let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    connection.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+    let preface = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+    let _ = connection.write_all(&[&preface, frames].concat());
+    connection
+}
+
+/// The metric for memory exists only on Linux.
+#[cfg(target_os = "linux")]
+#[test]
+fn floods_take_no_more_memory_than_their_connection_may() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.wait_leader();
+    let port = cluster.ports()[0];
+    let healthy = Grpc::to(port);
+    healthy.put("a", &vec![7; 1 << 20]);
+    let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
+    let get = Encoding::Grpc.encode(&message::<RangeRequest>(json!({ "key": "YQ==" })));
+    let create = json!({ "create_request": { "key": "YQ==", "start_revision": 1 } });
+    let watch = Encoding::Grpc.encode(&message::<WatchRequest>(create));
+    let streams = |count: u32, frames: &dyn Fn(u32) -> Vec<u8>| {
+        (0..count).flat_map(|n| frames(2 * n + 1)).collect::<Vec<u8>>()
+    };
+    let reset = |id| frame(RESET, 0, id, &[0, 0, 0, 8]);
+    let begun = call(1, "KV/Put", &[0, 0, 99, 0, 0]);
+    let mut random = Random::new(1);
+    for (name, frames) in [
+        ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
+        ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
+        ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
+        ("half sent", streams(20_000, &|id| call(id, "KV/Put", &[0, 0, 99, 0, 0, 1]))),
+        ("pings", frame(PING, 0, 0, &[0; 8]).repeat(50_000)),
+        ("settings", frame(SETTINGS, 0, 0, &[]).repeat(50_000)),
+        ("empty frames", [&begun[..], &frame(DATA, 0, 1, &[]).repeat(500_000)].concat()),
+        ("tiny frames", [&begun[..], &frame(DATA, 0, 1, &[0]).repeat(500_000)].concat()),
+        (
+            "endless headers",
+            [
+                frame(HEADERS, 0, 1, &[0x83]),
+                frame(CONTINUATION, 0, 1, b"\0\x01a\x01b").repeat(500_000),
+            ]
+            .concat(),
+        ),
+        ("noise", (0..100_000).map(|_| random.next() as u8).collect()),
+    ] {
+        let before = metric("process_resident_memory_bytes");
+        let connection = flood(port, &frames);
+        if name == "unread events" {
+            wait_until("the watches have begun", || 0 < metric("kv_watchers"));
+        }
+        let mut most = before;
+        for _ in 0..50 {
+            healthy.put("b", b"1");
+            most = most.max(metric("process_resident_memory_bytes"));
+        }
+        println!("{name}: {} MiB more", (most - before) >> 20);
+        assert!(most - before < 192 << 20, "{name}");
+        drop(connection);
+    }
+    assert!(0 < metric(r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"}"#));
+    wait_until("the watches have ended", || metric("kv_watchers") == 0);
+}
+
+#[test]
+fn bad_requests_are_refused_and_their_connection_goes_on() {
+    let node = OneNode::start_with("", |config| config.http.body_timeout = Duration::from_secs(2));
+    let grpc = Grpc::to(node.port());
+    let code = |bytes: &'static [u8], is_all| {
+        let mut call = grpc.open("KV/Put");
+        call.send_bytes(bytes.into(), is_all);
+        grpc.wait(call.receive::<PutResponse>()).unwrap_err().code
+    };
+    for _ in 0..1000 {
+        for bytes in [&b""[..], b"\0\0", b"\0\xff\xff\xff\xff", b"\0\0\0\0\x02\x0a\x7f"] {
+            assert_eq!(code(bytes, true), Code::InvalidArgument);
+        }
+        assert_eq!(code(b"\x01\0\0\0\0", true), Code::Unimplemented);
+        drop(grpc.watch(json!({})));
+        let half = b"POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n{";
+        node.connect().send(half).unwrap();
+    }
+    assert_eq!(code(b"\0\0\0\0\x09", false), Code::DeadlineExceeded);
+    assert_eq!(node.ask("POST", "/v3/kv/put", &[], &[b'['; 9000]).status, 400);
+    assert_eq!(grpc.put("a", b"1"), 2);
+    wait_until("the watches have ended", || node.get("/metrics").metric("kv_watchers") == 0);
+}
+
+#[test]
+fn a_connection_without_calls_is_closed() {
+    let node = OneNode::start_with("", |config| {
+        config.http.idle_timeout = Duration::from_secs(1);
+        config.http.head_timeout = Duration::from_secs(1);
+    });
+    let grpc = Grpc::to(node.port());
+    let mut watch = grpc.watch(json!({ "key": "YQ==" }));
+    let mut idle = flood(node.port(), &[]);
+    idle.set_read_timeout(Some(TIMEOUT)).unwrap();
+    idle.read_to_end(&mut Vec::new()).expect("the node closes it");
+    grpc.put("a", b"1");
+    assert_eq!(grpc.next(&mut watch).events.len(), 1);
+}

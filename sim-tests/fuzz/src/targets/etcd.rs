@@ -1,0 +1,37 @@
+//! The requests of etcd's API. A transaction contains all requests about keys. The requests that are left
+//! out have only numbers.
+
+use std::fmt::Debug;
+
+use bytes::{Bytes, BytesMut};
+use kv_proto::encoding::{Encoding, Message, take_document, take_frame};
+use kv_proto::{AuthenticateRequest, MemberAddRequest, TxnRequest, WatchRequest};
+
+/// The input is a frame of gRPC, or the message in one.
+pub fn grpc(input: &[u8]) -> bool {
+    let framed = take_frame(&mut BytesMut::from(input), 1 << 20).ok().flatten();
+    any_request(Encoding::Grpc, &framed.unwrap_or(Bytes::copy_from_slice(input)))
+}
+
+/// The body of a request to the gateway.
+pub fn json(input: &[u8]) -> bool {
+    let (mut body, mut is_valid) = (Bytes::copy_from_slice(input), false);
+    while let Ok(Some(document)) = take_document(&mut body) {
+        is_valid |= any_request(Encoding::Json, &document);
+    }
+    is_valid
+}
+
+fn any_request(encoding: Encoding, bytes: &Bytes) -> bool {
+    request::<TxnRequest>(encoding, bytes)
+        | request::<WatchRequest>(encoding, bytes)
+        | request::<MemberAddRequest>(encoding, bytes)
+        | request::<AuthenticateRequest>(encoding, bytes)
+}
+
+fn request<T: Message + PartialEq + Debug>(encoding: Encoding, bytes: &Bytes) -> bool {
+    let Ok(request) = encoding.decode::<T>(bytes.clone()) else { return false };
+    let again = take_frame(&mut Encoding::Grpc.encode(&request)[..].into(), usize::MAX);
+    assert_eq!(Encoding::Grpc.decode(again.unwrap().unwrap()), Ok(request));
+    true
+}
