@@ -29,7 +29,6 @@ pub mod operations {}
 pub mod deploy {}
 #[doc = include_str!("secure.md")]
 pub mod secure {}
-
 #[doc = include_str!("etcd.md")]
 pub mod etcd {}
 #[doc = include_str!("simulation.md")]

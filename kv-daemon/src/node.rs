@@ -208,9 +208,9 @@ impl KvNode {
     pub fn set_serving(self: &Arc<KvNode>, serving: Serving) {
         let events = serving.handle.events();
         let this = Arc::downgrade(self);
-        serving.store.on_change(move || {
+        serving.store.on_change(move |notice| {
             if let Some(node) = this.upgrade() {
-                node.watches.store_changed();
+                node.watches.store_changed(notice);
             }
         });
         assert!(self.serving.set(serving).is_ok(), "the Raft node is started only once");

@@ -84,7 +84,7 @@ fn three_servers_with_two_ports_each() {
 
     // The client asks the server on port 8081 if it is given none. That port is replaced here, so
     // it has to be named.
-    let server = "--server http://127.0.0.1:8081 --protocol http --timeout 30";
+    let server = "--server http://127.0.0.1:8081 --timeout 30";
     for (line, expected) in [
         ("get mykey", "Hello, World!"),
         (r#"put mykey "Hello, World!""#, ""),
@@ -94,7 +94,10 @@ fn three_servers_with_two_ports_each() {
         ("health", "node1"),
         ("delete mykey", ""),
     ] {
-        shell.expect(&format!("cargo run --bin kvstore-client -- {line} {server}"), expected);
+        for protocol in ["grpc", "http"] {
+            let line = format!("{line} {server} --protocol {protocol}");
+            shell.expect(&format!("cargo run --bin kvstore-client -- {line}"), expected);
+        }
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! `etcd.proto` describes the messages. The Rust types in `generated` are made from it by a test, and
 //! are committed, so that a build needs no `protoc`. [`encoding`] turns them into bytes, for gRPC and
-//! as JSON, and [`status`] has the errors.
+//! as JSON, and [`status`] has the errors. [`authority`] corrects a header that many clients get wrong.
 
+pub mod authority;
 pub mod encoding;
 pub mod status;
 

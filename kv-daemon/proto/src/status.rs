@@ -115,9 +115,9 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// The request breaks a rule, which `why` states.
+    /// The request breaks a rule, which `why` states. It is cut, because it may quote the request.
     pub fn invalid(why: impl fmt::Display) -> Status {
-        Status::new(Code::InvalidArgument, why.to_string())
+        Status::new(Code::InvalidArgument, format!("{:.200}", why.to_string()))
     }
 }
 

@@ -7,8 +7,8 @@
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
-use crate::store::Compacted;
 use crate::store::shared::SharedStore;
+use crate::store::{Compacted, Store};
 
 /// How many changes a watch looks at in one step, while it blocks writes: about 20 us.
 const VISITED_MAX: usize = 1000;
@@ -54,6 +54,11 @@ impl Watch {
     /// The store has forgotten changes that this watch has not seen. The client has to read the
     /// keys and begin a new watch after the revision of that read.
     pub fn read(&mut self, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
+        store.with(|store| self.read_view(store))
+    }
+
+    /// Like [`read`](Watch::read), from a view of the store.
+    pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Compacted> {
         let (events, next) = store.changes(&self.range, self.next, VISITED_MAX, EVENT_BYTES_MAX)?;
         self.next = next;
         Ok(events)

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,7 +34,7 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
-use crate::connection::body::ReservedMemory;
+use crate::connection::body::{ReservedMemory, counted};
 use crate::connection::http2::{self, ConnectionHandler};
 use crate::connection::timeouts::{PhaseTimer, TimedStream, check_interval};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES};
@@ -57,8 +57,6 @@ const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request, which shows whether it comes
 /// from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of a response is passed to hyper at a time.
-const PIECE_BYTES_MAX: usize = 32 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
 /// Answered on reserved connections too. Otherwise a supervisor would restart a node that has too
 /// many clients.
@@ -95,8 +93,7 @@ pub struct Handlers<F> {
     pub grpc: ConnectionHandler,
 }
 
-/// An extension of a response that goes on until the client closes the connection. Each piece of its
-/// body is sent as one chunk, because clients of etcd parse each chunk by itself.
+/// An extension of a response that goes on until the client closes the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct EndlessResponse;
 
@@ -403,11 +400,10 @@ async fn serve_http1(
                 timer.expect_unread_body();
             }
             let memory = response.extensions_mut().remove::<ReservedMemory>();
-            let mut response =
+            let response =
                 response.map(|body| ResponseBody::new(Either::Left(body), memory, guard));
             if response.extensions().get::<EndlessResponse>().is_some() {
                 timer.endless_response_started();
-                response.body_mut().piece_bytes_max = usize::MAX;
             }
             Ok::<_, Infallible>(response)
         }
@@ -419,8 +415,8 @@ async fn serve_http1(
         .header_read_timeout(None)
         .max_header_size(limits.head_bytes_max)
         .max_buf_size(limits.head_bytes_max.max(128 << 10))
-        // Copies the headers and a small body into one buffer.
-        .writev(false)
+        // Otherwise hyper copies each piece of a body into a buffer that never shrinks.
+        .writev(true)
         // A client may close its sending side and still get its response. This also saves one read
         // per request, which would only detect that a client has disconnected early.
         .half_close(true)
@@ -512,14 +508,10 @@ fn refusal_response<B>(
     response
 }
 
-/// A response body in small pieces. hyper copies each piece, and keeps the copy until the client
-/// has read it. So a slow client does not need a copy of a whole large value.
+/// A response body, with what has to be kept until it is sent.
 struct ResponseBody<B> {
     body: Either<B, Full<Bytes>>,
-    /// The rest of the last piece of `body`.
-    rest: Bytes,
-    piece_bytes_max: usize,
-    _memory: Option<ReservedMemory>,
+    memory: Option<ReservedMemory>,
     _guard: ResponseGuard,
 }
 
@@ -529,13 +521,7 @@ impl<B> ResponseBody<B> {
         memory: Option<ReservedMemory>,
         guard: ResponseGuard,
     ) -> ResponseBody<B> {
-        ResponseBody {
-            body,
-            rest: Bytes::new(),
-            piece_bytes_max: PIECE_BYTES_MAX,
-            _memory: memory,
-            _guard: guard,
-        }
+        ResponseBody { body, memory, _guard: guard }
     }
 }
 
@@ -550,21 +536,13 @@ where
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.rest.is_empty() {
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)).map(|it| it.map(Frame::into_data))
-            {
-                Some(Ok(Ok(data))) => self.rest = data,
-                Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            }
-        }
-        let length = self.rest.len().min(self.piece_bytes_max);
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        let Some(memory) = &self.memory else { return frame };
+        frame.map_ok(|frame| frame.map_data(|data| counted(data, memory.clone())))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.body.is_end_stream()
+        self.body.is_end_stream()
     }
 
     /// hyper asks for the size before the first piece, to send the `content-length`.

@@ -7,10 +7,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::Budget;
 
-/// Small shares have a limit of their own, so that large messages do not keep out short calls, such as
+/// Small reservations have a limit of their own, so that large messages do not keep out short calls, such as
 /// the renewal of a lease.
-const SMALL_SHARE_BYTES_MAX: u64 = 16 << 10;
-/// The limits for all small shares of a connection, and for all large ones. The last share may exceed
+const SMALL_RESERVATION_BYTES_MAX: u64 = 16 << 10;
+/// The limits for all small reservations of a connection, and for all large ones. The last reservation may exceed
 /// its limit, so that the largest value can be read.
 const BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
@@ -20,56 +20,66 @@ const SLOW_CALLS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub struct Allowance {
-    /// The memory of all connections. One that uses little needs none of it.
-    budget: Budget,
-    /// The size of all small and of all large shares, and their part of `budget`.
-    used: Mutex<([u64; 2], Option<OwnedSemaphorePermit>)>,
+    /// The memory of all connections, for small reservations and for large ones. A connection that uses
+    /// little needs none of it.
+    budgets: [Budget; 2],
+    /// The size of all small and of all large reservations, and their parts of `budgets`.
+    used: Mutex<([u64; 2], [Option<OwnedSemaphorePermit>; 2])>,
     pub slow_calls: Semaphore,
 }
 
 /// Memory that is counted until this is dropped.
 #[derive(Debug)]
-pub struct Share {
+pub struct Reservation {
     allowance: Arc<Allowance>,
     bytes: u64,
 }
 
 impl Allowance {
-    pub fn new(budget: Budget) -> Arc<Allowance> {
+    pub fn new(small: &Budget, large: &Budget) -> Arc<Allowance> {
         Arc::new(Allowance {
-            budget,
+            budgets: [small.clone(), large.clone()],
             used: Mutex::default(),
             slow_calls: Semaphore::new(SLOW_CALLS_MAX),
         })
     }
 
+    pub fn empty_reservation(self: &Arc<Allowance>) -> Reservation {
+        Reservation { allowance: Arc::clone(self), bytes: 0 }
+    }
+
     /// `None` if this connection, or all together, have reached their limit.
-    pub fn reserve(self: &Arc<Allowance>, bytes: usize) -> Option<Share> {
-        let mut share = Share { allowance: Arc::clone(self), bytes: 0 };
-        share.resize(bytes).then_some(share)
+    pub fn reserve(self: &Arc<Allowance>, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.empty_reservation();
+        reservation.resize(bytes).then_some(reservation)
     }
 }
 
-impl Share {
-    /// Returns whether there is enough memory. If not, the share stays as it is.
+impl Reservation {
+    /// Returns whether there is enough memory. If not, the reservation stays as it is.
     #[must_use]
     pub fn resize(&mut self, bytes: usize) -> bool {
         let mut used = self.allowance.used.lock().unwrap_or_else(PoisonError::into_inner);
         let ((totals, permits), bytes) = (&mut *used, bytes as u64);
-        let class = |bytes| usize::from(SMALL_SHARE_BYTES_MAX < bytes);
+        let class = |bytes| usize::from(SMALL_RESERVATION_BYTES_MAX < bytes);
+        let (old, new, budgets) = (class(self.bytes), class(bytes), &self.allowance.budgets);
+        // As in `Budget::reserve`, what is larger than the budget takes all of it.
+        let bytes = bytes.min(budgets[new].bytes_max);
         let mut after = *totals;
-        after[class(self.bytes)] -= self.bytes;
-        let has_room = bytes <= self.bytes || after[class(bytes)] < BYTES_MAX[class(bytes)];
-        after[class(bytes)] += bytes;
-        let fits = has_room && self.allowance.budget.resize(permits, after.iter().sum()).is_ok();
-        if fits {
-            (*totals, self.bytes) = (after, bytes);
+        after[old] -= self.bytes;
+        let has_room = bytes <= self.bytes || after[new] < BYTES_MAX[new];
+        after[new] += bytes;
+        if !has_room || budgets[new].resize(&mut permits[new], after[new]).is_err() {
+            return false;
         }
-        fits
+        // This only releases memory, which cannot fail.
+        let _ = budgets[old].resize(&mut permits[old], after[old]);
+        (*totals, self.bytes) = (after, bytes);
+        true
     }
 }
 
-impl Drop for Share {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let _ = self.resize(0);
     }
@@ -82,12 +92,13 @@ mod tests {
     #[test]
     fn each_connection_has_a_limit_and_all_have_one_together() {
         let budget = Budget::new(148 << 20);
-        let [a, b, c] = [(); 3].map(|()| Allowance::new(budget.clone()));
+        let [a, b, c] = [(); 3].map(|()| Allowance::new(&Budget::new(1 << 20), &budget));
         let large = a.reserve(140 << 20).unwrap();
         assert!(a.reserve(100).is_some());
         assert!(a.reserve(1 << 20).is_none() && b.reserve(9 << 20).is_none());
         let mut rest = b.reserve(8 << 20).unwrap();
-        assert!(c.reserve(60 << 10).is_some(), "small calls are always served");
+        let small: Vec<_> = std::iter::from_fn(|| c.reserve(8 << 10)).collect();
+        assert_eq!(small.len(), 128, "they have a budget of their own");
         drop(large);
         assert!(rest.resize(148 << 20));
     }

@@ -44,7 +44,7 @@ pub enum BodyFault {
 #[derive(Clone, Debug)]
 pub struct Budget {
     units: Arc<Semaphore>,
-    bytes_max: u64,
+    pub(super) bytes_max: u64,
 }
 
 /// A body and its share of the budget, which is released when this is dropped. Only bytes that have
@@ -80,7 +80,7 @@ impl Budget {
         Ok(share.map(|share| ReservedMemory { _share: Arc::new(share) }))
     }
 
-    /// Makes `share` just enough for `bytes`, or the whole budget if that is less.
+    /// Makes `share` just enough for `bytes`.
     pub(super) fn resize(
         &self,
         share: &mut Option<OwnedSemaphorePermit>,
@@ -90,7 +90,7 @@ impl Budget {
             let needed = usize::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(usize::MAX);
             drop(share.split(share.num_permits().saturating_sub(needed)));
         }
-        self.enlarge(share, bytes.min(self.bytes_max))
+        self.enlarge(share, bytes)
     }
 
     /// Enlarges `share` until it is enough for a body of `bytes`.
@@ -116,6 +116,20 @@ impl Budget {
         }
         Ok(())
     }
+}
+
+/// The same bytes, which keep their `share` of a budget until they are sent or dropped.
+pub fn counted(bytes: Bytes, share: impl Send + 'static) -> Bytes {
+    struct Counted<S> {
+        bytes: Bytes,
+        _share: S,
+    }
+    impl<S> AsRef<[u8]> for Counted<S> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Counted { bytes, _share: share })
 }
 
 /// The bytes of a piece of a body, without copying them.

@@ -16,6 +16,7 @@ use warp::http::Request;
 use super::timeouts::{Overdue, PhaseTimer, TimedStream, check_interval};
 use super::tls::Caller;
 use crate::config::HttpLimits;
+use kv_client::grpc::Unvectored;
 
 /// How many streams a client may have open. Its library lets further calls wait.
 const STREAMS_MAX: u32 = 1024;
@@ -56,7 +57,7 @@ pub async fn serve(
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_send_buffer_size(UNSENT_BYTES_MAX)
-        .handshake(stream);
+        .handshake(Unvectored(stream));
     let mut connection = timeout(limits.head_timeout, handshake).await??;
     let (mut calls, mut check) = (JoinSet::new(), check_interval(limits));
     let mut last_call = Instant::now();

@@ -14,6 +14,7 @@ use tokio::time::{Interval, interval};
 
 use crate::config::HttpLimits;
 use kv_client::stream::Stream;
+use kv_proto::authority::AuthorityEraser;
 
 /// No request is in progress.
 const IDLE: u8 = 0;
@@ -129,7 +130,11 @@ impl PhaseTimer {
         match (result.is_pending(), self.write_blocked_since.load(Ordering::Relaxed)) {
             (true, NEVER) => self.write_blocked_since.store(self.now(), Ordering::Relaxed),
             (true, _) | (false, NEVER) => {}
-            (false, _) => self.write_blocked_since.store(NEVER, Ordering::Relaxed),
+            (false, _) => {
+                self.write_blocked_since.store(NEVER, Ordering::Relaxed);
+                // A client that still reads a large response is not idle.
+                self.phase_since.store(self.now(), Ordering::Relaxed);
+            }
         }
     }
 }
@@ -147,20 +152,23 @@ pub struct TimedStream {
     timer: Arc<PhaseTimer>,
     /// The first bytes of the connection, until they are read again.
     first: Vec<u8>,
+    /// Set if the connection uses HTTP/2.
+    http2: Option<AuthorityEraser>,
     discarded: usize,
 }
 
 impl TimedStream {
     pub fn new(stream: Stream, timer: Arc<PhaseTimer>) -> TimedStream {
-        TimedStream { stream, timer, first: Vec::new(), discarded: 0 }
+        TimedStream { stream, timer, first: Vec::new(), http2: None, discarded: 0 }
     }
 
     /// Waits for the first bytes, which show the protocol. Later reads return them again.
     pub async fn is_http2(&mut self) -> io::Result<bool> {
         let mut first = vec![0; HTTP2_BEGIN.len()];
         self.read_exact(&mut first).await?;
+        self.http2 = (first == HTTP2_BEGIN).then(AuthorityEraser::default);
         self.first = first;
-        Ok(self.first == HTTP2_BEGIN)
+        Ok(self.http2.is_some())
     }
 
     /// Returns the socket, for a connection that was upgraded and does not use HTTP any more.
@@ -175,15 +183,18 @@ impl AsyncRead for TimedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.first.is_empty() {
+        let before = buf.filled().len();
+        if self.first.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        } else {
             let length = self.first.len().min(buf.remaining());
             buf.put_slice(self.first.drain(..length).as_slice());
-            return Poll::Ready(Ok(()));
         }
-        let before = buf.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if before < buf.filled().len() {
             self.timer.bytes_received();
+        }
+        if let Some(eraser) = &mut self.http2 {
+            eraser.erase(&mut buf.filled_mut()[before..]);
         }
         Poll::Ready(Ok(()))
     }
@@ -279,6 +290,15 @@ mod tests {
         assert_eq!(timer.overdue(&zero), Some(Overdue::Write));
         timer.record_write(&Poll::Ready(()));
         assert_eq!(timer.overdue(&zero), None);
+    }
+
+    #[test]
+    fn a_client_that_reads_slowly_is_not_idle() {
+        let mut timer = PhaseTimer::new();
+        Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
+        timer.record_write(&Poll::<()>::Pending);
+        timer.record_write(&Poll::Ready(()));
+        assert_eq!(timer.overdue(&limits_of(Duration::from_secs(50))), None);
     }
 
     #[test]

@@ -25,14 +25,22 @@ use kv_service::store::Store;
 /// in memory until everything is sent.
 const BACKUPS_MAX: usize = 4;
 
+/// Enough for 60,000 streams, or 500,000 watches.
+const CALLS_BYTES_MAX: u64 = 512 << 20;
+const LOGINS_BYTES_MAX: u64 = 8 << 20;
+
 pub struct Shared {
     pub node: Arc<KvNode>,
     pub limits: HttpLimits,
     /// Limits the memory of all large uploads together.
     pub body_budget: Budget,
-    /// Limits the memory of all large JSON responses and all calls of etcd's API together. Raw values do
+    /// Limits the memory of all large JSON responses and large messages of etcd's API together. Raw values do
     /// not count, because the store shares them.
     pub response_budget: Budget,
+    /// Limits the memory of all calls, watches and small messages of etcd's API together.
+    pub call_budget: Budget,
+    /// The same for calls that need no token, so that they cannot keep out the others.
+    pub login_budget: Budget,
     /// The tokens of clients; `None`: they need none.
     pub tokens: Option<FromFiles<Tokens>>,
     pub etcd_calls: EtcdCalls,
@@ -48,6 +56,8 @@ impl Shared {
             node,
             body_budget: Budget::new(limits.bodies_bytes_max),
             response_budget: Budget::new(limits.bodies_bytes_max),
+            call_budget: Budget::new(CALLS_BYTES_MAX),
+            login_budget: Budget::new(LOGINS_BYTES_MAX),
             limits,
             tokens,
             etcd_calls: EtcdCalls::default(),

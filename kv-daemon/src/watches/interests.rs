@@ -4,6 +4,7 @@
 //! that all keys of the range have. So it is also woken for other keys with this prefix, but never
 //! misses one of its own.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -12,9 +13,15 @@ use bytes::Bytes;
 
 use super::signal::Signal;
 use kv_service::key_range::KeyRange;
+use kv_service::request::EventId;
 
-/// The watches of one key or prefix, each with its number.
-type Watchers = Vec<(u64, Arc<Signal>)>;
+/// The watches of one key or prefix.
+#[derive(Debug, Default)]
+struct Watchers {
+    by_number: BTreeMap<u64, Arc<Signal>>,
+    /// The step in which they were woken last.
+    woken_in: Cell<Option<EventId>>,
+}
 
 #[derive(Debug, Default)]
 pub struct Interests {
@@ -31,13 +38,13 @@ impl Interests {
                 self.prefixes.entry(prefix).or_default()
             }
         };
-        watchers.push((number, wake));
+        watchers.by_number.insert(number, wake);
     }
 
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
         let without = |watchers: &mut Watchers| {
-            watchers.retain(|(other, _)| *other != number);
-            watchers.is_empty()
+            watchers.by_number.remove(&number);
+            watchers.by_number.is_empty()
         };
         match range.single_key() {
             Some(key) => {
@@ -53,9 +60,14 @@ impl Interests {
         }
     }
 
-    /// Wakes the watches whose range may contain this key, which has changed at `revision` or later.
-    pub fn wake(&self, key: &[u8], revision: u64) {
-        let wake = |watchers: &Watchers| watchers.iter().for_each(|(_, wake)| wake.raise(revision));
+    /// Wakes the watches whose range may contain this key. `step` is the first of the changes that are
+    /// looked at together. For all of them, a watch is woken only once.
+    pub fn wake(&self, key: &[u8], step: EventId) {
+        let wake = |watchers: &Watchers| {
+            if watchers.woken_in.replace(Some(step)) != Some(step) {
+                watchers.by_number.values().for_each(|wake| wake.raise(step.revision));
+            }
+        };
         if let Some(watchers) = self.keys.get(key) {
             wake(watchers);
         }
@@ -75,7 +87,9 @@ impl Interests {
     }
 
     pub fn wake_all(&self) {
-        for (_, wake) in self.keys.values().chain(self.prefixes.values()).flatten() {
+        for (_, wake) in
+            self.keys.values().chain(self.prefixes.values()).flat_map(|it| &it.by_number)
+        {
             wake.raise(0);
         }
     }
@@ -98,12 +112,14 @@ mod tests {
         let wake = Arc::new(Signal::default());
         let range = KeyRange::of_key(b"a");
         interests.add(&range, 1, Arc::clone(&wake));
-        interests.wake(b"ab", 1);
+        interests.wake(b"ab", EventId::default());
         assert!(!was_woken(&wake));
-        interests.wake(b"a", 1);
+        interests.wake(b"a", EventId::default());
         assert!(was_woken(&wake));
+        interests.wake(b"a", EventId::default());
+        assert!(!was_woken(&wake), "once in each step");
         interests.remove(&range, 1);
-        interests.wake(b"a", 1);
+        interests.wake(b"a", EventId::default());
         assert!(!was_woken(&wake) && interests.keys.is_empty());
     }
 
@@ -129,7 +145,7 @@ mod tests {
                 .collect();
             let removed = removed.index(watches.len());
             interests.remove(&watches[removed].0, removed as u64);
-            interests.wake(&key, 1);
+            interests.wake(&key, EventId::default());
             for (number, (range, wake)) in watches.iter().enumerate() {
                 let woken = was_woken(wake);
                 if number == removed {

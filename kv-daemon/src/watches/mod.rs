@@ -5,6 +5,7 @@
 //! the key. Each of them then reads the history itself. While there are no watches, all this costs
 //! a write one atomic load.
 
+mod forgotten;
 mod interests;
 mod signal;
 
@@ -14,13 +15,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use self::forgotten::Forgotten;
 use self::interests::Interests;
 use self::signal::Signal;
 use crate::node::{KvNode, Serving};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
-use kv_service::store::shared::SharedStore;
+use kv_service::store::shared::{Notice, SharedStore};
 use kv_service::watch::Watch;
 
 /// How many changes are looked at under one lock of the store.
@@ -42,6 +44,7 @@ pub struct Watches {
     woken_up_to: AtomicU64,
     /// Notified when the store has changed and there are watches.
     changed: Notify,
+    forgotten: Forgotten,
 }
 
 /// An open watch. Dropping it ends it.
@@ -51,6 +54,7 @@ pub struct OpenWatch {
     number: u64,
     /// The value of `ended` when it began.
     ended: u64,
+    opened: Instant,
     wake: Arc<Signal>,
 }
 
@@ -59,10 +63,12 @@ impl Watches {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Called after every change of the store.
-    pub fn store_changed(&self) {
-        if self.count() != 0 {
-            self.changed.notify_one();
+    /// Called for every change of the store.
+    pub fn store_changed(&self, notice: Notice<'_>) {
+        match notice {
+            _ if self.count() == 0 => {}
+            Notice::Changed => self.changed.notify_one(),
+            Notice::Compacting(store) => self.forgotten.keep(store.only_history()),
         }
     }
 
@@ -85,7 +91,7 @@ impl OpenWatch {
         let (wake, ended) = (Arc::default(), watches.ended.load(Ordering::Relaxed));
         watches.lock().add(&range, number, Arc::clone(&wake));
         watches.count.fetch_add(1, Ordering::Relaxed);
-        OpenWatch { node, range, number, ended, wake }
+        OpenWatch { node, range, number, ended, opened: Instant::now(), wake }
     }
 
     pub fn node(&self) -> &KvNode {
@@ -103,7 +109,10 @@ impl OpenWatch {
         // This must be read first, because it is increased after the watches were woken.
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
         watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
-        let events = watch.read(store);
+        let events = watch.read(store).or_else(|compacted| {
+            let history = self.node.watches.forgotten.find(watch.next().revision, self.opened);
+            watch.read_view(&history.ok_or(compacted)?)
+        });
         if watch.next().revision <= store.revision() {
             self.wake.raise(0);
         }
@@ -137,6 +146,7 @@ pub async fn run(node: Arc<KvNode>) {
     node.watches.lock().wake_all();
     let mut leaderless_since = None;
     while !serving.handle.status().stopped {
+        node.watches.forgotten.drop_old();
         let changed = node.watches.changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
             seen = wake_for_changes(&node, serving, seen);
@@ -162,8 +172,11 @@ pub async fn run(node: Arc<KvNode>) {
 fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> EventId {
     loop {
         let (store, interests) = (&serving.store, node.watches.lock());
-        let visited =
-            store.visit_changes(next, CHANGES_PER_STEP, |key| interests.wake(key, next.revision));
+        let wake = |key: &[u8]| interests.wake(key, next);
+        let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
+            let history = node.watches.forgotten.find(next.revision, node.started);
+            history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
+        });
         match visited {
             Ok(after) if after.revision <= store.revision() => next = after,
             Ok(after) => return after,

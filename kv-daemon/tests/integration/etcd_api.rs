@@ -61,6 +61,7 @@ fn every_method_checks_the_token() {
             assert_eq!(ask(&["Authorization: wrong"]).status, 401, "{path}");
             for (name, token) in "rwao".chars().zip(&tokens) {
                 let status = ask(&[&format!("Authorization: {token}")]).status;
+                assert_ne!(status, 500, "{path}");
                 assert_eq!(
                     [401, 403].contains(&status),
                     !served.contains(name),
@@ -69,6 +70,14 @@ fn every_method_checks_the_token() {
             }
         }
     }
+    let ask = |who: usize, path: &str, body: Value| {
+        let token = format!("Authorization: {}", tokens[who]);
+        node.ask("POST", &format!("/v3/{path}"), &[&token], body.to_string().as_bytes()).json()
+    };
+    ask(1, "lease/grant", lease);
+    ask(1, "kv/put", json!({ "key": "YQ==", "lease": 7 }));
+    let keys = |who| ask(who, "lease/timetolive", json!({ "ID": 7, "keys": true }))["keys"].take();
+    assert_eq!([keys(0), keys(3)], [json!(["YQ=="]), Value::Null], "each sees only its keys");
     let login = |name| {
         post(node.port(), "auth/authenticate", json!({ "name": name, "password": tokens[3] }))
     };
@@ -186,6 +195,9 @@ fn kv_prints_the_same_over_grpc() {
         });
         assert_eq!(found, expected, "{line}");
     }
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let servers = format!("{},127.0.0.1:{port}", hung.local_addr().unwrap());
+    assert_eq!(kv(&["-s", &servers, "--protocol", "grpc", "put", "a", "1"]).code, Some(0));
     let metrics = grpc.get("/metrics");
     assert_eq!(metrics.metric(r#"kv_etcd_calls_total{method="KV/Range",code="Ok"}"#), 7);
     assert!(!metrics.text().contains(r#"route="/kv"#));

@@ -68,9 +68,6 @@ fn floods_take_no_more_memory_than_their_connection_may() {
     let begun = call(1, "KV/Put", &[0, 0, 99, 0, 0]);
     let mut random = Random::new(1);
     for (name, frames) in [
-        ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
-        ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
-        ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
         ("half sent", streams(20_000, &|id| call(id, "KV/Put", &[0, 0, 99, 0, 0, 1]))),
         ("pings", frame(PING, 0, 0, &[0; 8]).repeat(50_000)),
         ("settings", frame(SETTINGS, 0, 0, &[]).repeat(50_000)),
@@ -85,6 +82,10 @@ fn floods_take_no_more_memory_than_their_connection_may() {
             .concat(),
         ),
         ("noise", (0..100_000).map(|_| random.next() as u8).collect()),
+        // These come last, because the memory that they free would hide the growth of the others.
+        ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
+        ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
+        ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
     ] {
         let before = metric("process_resident_memory_bytes");
         let connection = flood(port, &frames);
@@ -97,7 +98,8 @@ fn floods_take_no_more_memory_than_their_connection_may() {
             most = most.max(metric("process_resident_memory_bytes"));
         }
         println!("{name}: {} MiB more", (most - before) >> 20);
-        assert!(most - before < 192 << 20, "{name}");
+        let mib_max = if name.starts_with("unread") || name == "resets" { 192 } else { 24 };
+        assert!(most - before < mib_max << 20, "{name}");
         drop(connection);
     }
     assert!(0 < metric(r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"}"#));
@@ -124,8 +126,24 @@ fn bad_requests_are_refused_and_their_connection_goes_on() {
     }
     assert_eq!(code(b"\0\0\0\0\x09", false), Code::DeadlineExceeded);
     assert_eq!(node.ask("POST", "/v3/kv/put", &[], &[b'['; 9000]).status, 400);
+    let quoted = json!({ "prev_kv": "x".repeat(9000) }).to_string();
+    assert!(node.ask("POST", "/v3/kv/put", &[], quoted.as_bytes()).body.len() < 1000);
     assert_eq!(grpc.put("a", b"1"), 2);
     wait_until("the watches have ended", || node.get("/metrics").metric("kv_watchers") == 0);
+}
+
+#[test]
+fn calls_without_a_token_have_little_memory() {
+    let node = OneNode::start("");
+    let (hog, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
+    let logins =
+        |grpc: &Grpc| (0..1000).map(|_| grpc.open("Auth/Authenticate")).collect::<Vec<_>>();
+    let _waiting = logins(&hog);
+    hog.put("a", b"1");
+    let mut refused = logins(&other);
+    let last = other.wait(refused[999].receive::<PutResponse>());
+    assert_eq!(last.unwrap_err().code, Code::ResourceExhausted);
+    other.put("a", b"2");
 }
 
 #[test]

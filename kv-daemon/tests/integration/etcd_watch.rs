@@ -113,7 +113,14 @@ fn streams_end_when_there_is_no_leader() {
     let mut grpc = Grpc::to(cluster.ports()[follower]);
     grpc.channel.metadata.insert("hasleader", "true".parse().unwrap());
     let streams = [grpc.open("Lease/LeaseKeepAlive"), grpc.watch(json!({}))];
-    cluster.others(follower).into_iter().for_each(|other| cluster.kill(other));
+    let term = cluster.health(follower).unwrap().term;
+    cluster.kill((follower + 2) % 3);
+    // A new watch outlasts an election, also if it begins in the middle of one.
+    wait_until("there is a new leader", || {
+        grpc.watch(json!({ "start_revision": 1 }));
+        cluster.health(follower).is_some_and(|it| term < it.term && it.leader.is_some())
+    });
+    cluster.kill((follower + 1) % 3);
     for mut stream in streams {
         assert_eq!(grpc.wait(stream.receive::<WatchResponse>()), Err(Status::NO_LEADER));
     }
@@ -122,4 +129,20 @@ fn streams_end_when_there_is_no_leader() {
     };
     assert_eq!(read(true)["header"]["revision"], "1");
     assert_eq!(read(false)["code"], 14);
+}
+
+#[test]
+fn a_watch_gets_writes_that_are_applied_together_with_their_compaction() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.wait_leader();
+    let (follower, port) = ((leader + 1) % 3, cluster.ports()[leader]);
+    let grpc = Grpc::to(cluster.ports()[follower]);
+    let mut watch = grpc.watch(json!({ "key": base64("a") }));
+    for _ in 0..10 {
+        cluster.pause(follower);
+        let [wanted, last] = ["a", "b"].map(|key| Grpc::to(port).put(key, b""));
+        post(port, "kv/compaction", json!({ "revision": last }));
+        cluster.resume(follower);
+        assert_eq!(revisions(&grpc.next(&mut watch)), [wanted]);
+    }
 }

@@ -27,6 +27,7 @@ fn health_has_the_fields_that_tools_rely_on() {
         "revision",
         "version",
         "uptime_s",
+        "health",
     ];
     wanted.sort_unstable();
     assert_eq!(fields, wanted);
@@ -159,7 +160,11 @@ fn the_root_page_shows_how_to_start() {
     let root = node.get("/");
     assert!(root.text().contains("node1, leader") && root.text().contains("curl -X PUT"));
     let version: Value = node.get("/version").json();
-    assert_eq!(version, json!({"name": "kv-daemon", "version": env!("CARGO_PKG_VERSION")}));
+    let expected = json!({
+        "name": "kv-daemon", "version": env!("CARGO_PKG_VERSION"),
+        "etcdserver": "3.5.13", "etcdcluster": "3.5.0",
+    });
+    assert_eq!(version, expected);
     for path in ["/", "/version", "/metrics", "/health"] {
         assert_eq!(node.get(path).header("kv-served-by"), "node1", "{path}");
         assert_eq!(node.get(path).header("kv-revision"), "1", "{path}");

@@ -157,21 +157,27 @@ async fn call<R: Message>(
     access: Access,
 ) -> Result<R, Error> {
     let deadline = Instant::now() + client.settings().timeout;
+    // One server that hangs leaves time for the others.
+    let time_per_server = client.settings().timeout / client.settings().servers.len().min(2) as u32;
     let mut why = "no connection in time".to_owned();
     loop {
         for server in &client.settings().servers {
-            let stream = match timeout_at(deadline, open(client, server, method)).await {
+            let give_up = deadline.min(Instant::now() + time_per_server);
+            let stream = match timeout_at(give_up, open(client, server, method)).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
                     why = format!("{server}: {error}");
                     continue;
                 }
-                Err(_) => return Err(Error::Unavailable(why)),
+                Err(_) => continue,
             };
-            let result = match timeout_at(deadline, stream.only(request)).await {
+            let give_up = if access == Access::Read { give_up } else { deadline };
+            let result = match timeout_at(give_up, stream.exchange(request)).await {
                 Ok(result) => result.map_err(|status| error_of(status, access)),
-                Err(_) if access == Access::Read => Err(Error::Timeout(server.to_string())),
-                Err(_) => Err(Error::OutcomeUnknown(format!("{server}: no answer in time"))),
+                Err(_) => {
+                    client.inner.channels.lock().await.remove(server);
+                    Err(error_of(Status::TIMED_OUT, access))
+                }
             };
             match result {
                 Err(Error::Unavailable(error)) => why = format!("{server}: {error}"),
@@ -204,7 +210,10 @@ fn error_of(status: Status, access: Access) -> Error {
         access == Access::Read || [Status::NO_LEADER, Status::STOPPED].contains(&status);
     match status.code {
         _ if status == Status::TOO_LARGE => Error::TooLarge(problem),
-        _ if status == Status::NO_TOKEN => Error::Denied(problem),
+        _ if status == Status::NO_TOKEN => Error::Denied(Problem {
+            detail: "A token is needed; for kv, set KV_TOKEN.".into(),
+            ..problem
+        }),
         Code::Unauthenticated | Code::PermissionDenied => Error::Denied(problem),
         Code::ResourceExhausted => Error::NotApplied(problem),
         Code::InvalidArgument

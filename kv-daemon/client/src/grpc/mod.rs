@@ -2,13 +2,15 @@
 //! `keys` carries out the requests of a [`Client`](crate::Client) on it.
 
 pub(crate) mod keys;
+mod unvectored;
 
 use bytes::{Bytes, BytesMut};
 use h2::client::{Builder, ResponseFuture, SendRequest};
-use h2::{RecvStream, SendStream};
+use h2::{Ping, RecvStream, SendStream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 
+pub use self::unvectored::Unvectored;
 use crate::{Client, ServerUrl};
 use kv_proto::encoding::{Encoding, Message, take_frame};
 use kv_proto::status::{Code, Status};
@@ -54,10 +56,16 @@ impl Client {
         let handshake = Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .handshake(stream);
-        let (sender, connection) = handshake.await.map_err(|error| error.to_string())?;
+            .handshake(Unvectored(stream));
+        let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
+        let mut pings = connection.ping_pong().expect("it is taken once");
         // This task ends when the channel and its calls are dropped, or the server closes the connection.
         tokio::spawn(connection);
+        // A server that hangs accepts connections too. A write to it would have an unknown outcome.
+        pings
+            .ping(Ping::opaque())
+            .await
+            .map_err(|error| format!("no gRPC here, or only with TLS: {error}"))?;
         let mut metadata = HeaderMap::from_iter([
             (CONTENT_TYPE, GRPC.clone()),
             (TE, HeaderValue::from_static("trailers")),
@@ -80,7 +88,7 @@ impl Channel {
         method: &str,
         request: &impl Message,
     ) -> Result<R, Status> {
-        self.open(method).await?.only(request).await
+        self.open(method).await?.exchange(request).await
     }
 
     /// Begins a call.
@@ -139,7 +147,7 @@ impl Streaming {
     }
 
     /// Sends the only request, and receives the only response.
-    async fn only<R: Message>(mut self, request: &impl Message) -> Result<R, Status> {
+    async fn exchange<R: Message>(mut self, request: &impl Message) -> Result<R, Status> {
         self.send_bytes(Encoding::Grpc.encode(request).into(), true);
         let response = self.receive().await?;
         let response = response.ok_or(Status::new(Code::Internal, "the call has no response"))?;

@@ -310,6 +310,12 @@ impl Store {
         loads
     }
 
+    /// A store with the same history and revision, but nothing else. It is only of use for watches.
+    #[must_use]
+    pub fn only_history(&self) -> Store {
+        Store { history: self.history.clone(), revision: self.revision, ..Store::default() }
+    }
+
     /// The same store without its history.
     #[must_use]
     pub fn without_history(&self) -> Store {

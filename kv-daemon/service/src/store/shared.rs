@@ -11,15 +11,23 @@ use carp::Ownership;
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use crate::key_range::KeyRange;
-use crate::request::{Event, EventId, LeaseInfo, ListQuery, Listed, Record};
+use crate::request::{EventId, LeaseInfo, ListQuery, Listed, Record};
 use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
 use crate::store::{Compacted, LogCommand, Store};
 use crate::upkeep::LeaderMemory;
 
-type Listener = Box<dyn Fn() + Send + Sync>;
+type Listener = Box<dyn Fn(Notice<'_>) + Send + Sync>;
+
+/// What the listener of a store is told.
+#[derive(Clone, Copy, Debug)]
+pub enum Notice<'a> {
+    /// The store may have changed.
+    Changed,
+    /// This store is about to forget older changes.
+    Compacting(&'a Store),
+}
 
 /// A handle to one store, shared by all clones. One clone is the state machine of the Raft node,
 /// the others are for reading.
@@ -69,17 +77,6 @@ impl SharedStore {
         self.view().list(query)
     }
 
-    /// The changes of keys of a range; see [`Store::changes`].
-    pub fn changes(
-        &self,
-        range: &KeyRange,
-        from: EventId,
-        visited_max: usize,
-        bytes_max: usize,
-    ) -> Result<(Vec<Event>, EventId), Compacted> {
-        self.read().changes(range, from, visited_max, bytes_max)
-    }
-
     /// Says how long a lease still lives, and renews it first if `renew`. `None` if it does not
     /// exist or is about to end. Only for the leader of this term; see [`crate::upkeep`].
     pub(crate) fn lease(&self, id: u64, now: Time, term: Term, renew: bool) -> Option<LeaseInfo> {
@@ -99,7 +96,7 @@ impl SharedStore {
 
     /// Sets the function that is called after each change. It must be fast. Later calls of
     /// `on_change` have no effect.
-    pub fn on_change(&self, listener: impl Fn() + Send + Sync + 'static) {
+    pub fn on_change(&self, listener: impl Fn(Notice<'_>) + Send + Sync + 'static) {
         let _ = self.listener.set(Box::new(listener));
     }
 
@@ -180,12 +177,12 @@ impl SharedStore {
         };
         // Freeing the old map takes a while, so it is not done under the lock.
         drop(old);
-        self.notify();
+        self.notify(Notice::Changed);
     }
 
-    fn notify(&self) {
+    fn notify(&self, notice: Notice<'_>) {
         if let Some(listener) = self.listener.get() {
-            listener();
+            listener(notice);
         }
     }
 }
@@ -226,11 +223,14 @@ impl StateMachine for SharedStore {
             let mut store = self.store.write().unwrap_or_else(PoisonError::into_inner);
             let reply = store.apply_at(at, command);
             drop(store);
-            self.notify();
+            self.notify(Notice::Changed);
             return reply;
         }
         // Readers use the old store until the command is applied. Only this handle changes it.
         let mut next = self.view();
+        if matches!(command, LogCommand::Compact(_)) {
+            self.notify(Notice::Compacting(&next));
+        }
         let reply = next.apply_at(at, command);
         self.replace(next);
         reply

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::context::Context;
-use crate::connection::allowance::Share;
+use crate::connection::allowance::Reservation;
+use crate::connection::body::counted;
 use kv_proto::encoding::{Encoding, Message};
 use kv_proto::status::{Code, Status};
 
@@ -41,7 +42,11 @@ impl<'a> Call<'a> {
     /// Runs the handler of the method.
     pub async fn serve(self) -> Result<(), Status> {
         let context = Arc::clone(&self.context);
-        let result = (context.method.handler)(self).await;
+        let mut result = (context.method.handler)(self).await;
+        // After "no leader", clients give up a stream. Unless they have asked for that, they are to open it again.
+        if context.method.is_stream && result == Err(Status::NO_LEADER) {
+            result = context.check().and(Err(Status::TIMED_OUT));
+        }
         context.record(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
         result
     }
@@ -63,14 +68,15 @@ impl<'a> Call<'a> {
             context.check()?;
             let _inflight = context.shared.etcd_calls.begin();
             let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
-            let request = context.run(is_long, async move { encoding.decode(request) }).await?;
+            let request =
+                context.in_background_if(is_long, async move { encoding.decode(request) }).await?;
             let response = handler(Arc::clone(&context), request).await?;
             let bytes = memory_for(encoding, &response);
-            let share = match bytes <= FREE_RESPONSE_BYTES_MAX {
+            let reservation = match bytes <= FREE_RESPONSE_BYTES_MAX {
                 true => None,
                 false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_answer)?),
             };
-            transport.send(encode(&context, response, share).await).await
+            transport.send(encode(&context, response, reservation).await).await
         })
     }
 
@@ -86,7 +92,7 @@ impl<'a> Call<'a> {
         let (bytes, begin) = (memory_for(self.context.encoding, &response), Instant::now());
         loop {
             match self.context.reserve(bytes) {
-                Ok(share) => return self.send_with(response, Arc::new(share)).await,
+                Ok(reservation) => return self.send_with(response, reservation).await,
                 Err(status) if self.context.shared.limits.write_timeout < begin.elapsed() => {
                     return Err(status);
                 }
@@ -95,38 +101,33 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends a response for which `share` has the memory.
+    /// Sends a response for which `reservation` has the memory.
     pub async fn send_with(
         &mut self,
         response: impl Message,
-        share: Arc<Share>,
+        reservation: Reservation,
     ) -> Result<(), Status> {
-        let bytes = encode(&self.context, response, share).await;
+        let bytes = encode(&self.context, response, reservation).await;
         self.transport.send(bytes).await
     }
 }
 
-/// About how much memory a message takes until it is sent. JSON is longer, and its connection copies it.
+/// About how much memory a message takes until it is sent. JSON is longer.
 fn memory_for(encoding: Encoding, message: &impl Message) -> usize {
-    QUEUED_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 4 }
+    QUEUED_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 2 }
 }
 
-/// `share` is dropped together with the returned bytes.
-async fn encode(context: &Context, message: impl Message, share: impl Send + 'static) -> Bytes {
-    struct Counted<S> {
-        bytes: Vec<u8>,
-        _share: S,
-    }
-    impl<S> AsRef<[u8]> for Counted<S> {
-        fn as_ref(&self) -> &[u8] {
-            &self.bytes
-        }
-    }
+/// `reservation` is dropped together with the returned bytes.
+async fn encode(
+    context: &Context,
+    message: impl Message,
+    reservation: impl Send + 'static,
+) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
     let encoded = async move { encoding.encode(&message) };
     // It does not wait for a turn, because the message takes more memory than its encoding.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
-    Bytes::from_owner(Counted { bytes, _share: share })
+    counted(bytes.into(), reservation)
 }
 
 /// With this code, clients repeat reads, but not writes.

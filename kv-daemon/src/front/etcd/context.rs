@@ -8,7 +8,7 @@ use warp::http::{HeaderMap, HeaderValue};
 
 use super::errors::{of_failure, of_reason, several_clusters};
 use super::methods::Method;
-use crate::connection::allowance::{Allowance, Share};
+use crate::connection::allowance::{Allowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::access::{Access, Role, audit};
 use crate::front::shared::Shared;
@@ -24,6 +24,26 @@ use kv_service::store::command::routing_key;
 /// How long a request may take, as in etcd. A client that waits less cancels its call.
 pub const TIMEOUT: Duration = Duration::from_secs(7);
 
+/// A call with `hasleader` ends after this time without a leader, as in etcd.
+const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+
+/// What all calls of one connection share.
+pub struct Connection {
+    shared: Arc<Shared>,
+    caller: Caller,
+    allowance: Arc<Allowance>,
+    /// For the method that needs no token.
+    login_allowance: Arc<Allowance>,
+}
+
+impl Connection {
+    pub fn new(shared: Arc<Shared>, caller: Caller) -> Connection {
+        let allowance = Allowance::new(&shared.call_budget, &shared.response_budget);
+        let login_allowance = Allowance::new(&shared.login_budget, &shared.login_budget);
+        Connection { shared, caller, allowance, login_allowance }
+    }
+}
+
 pub struct Context {
     pub shared: Arc<Shared>,
     pub method: &'static Method,
@@ -34,19 +54,23 @@ pub struct Context {
     /// What the client may do; `None`: everything.
     access: Option<Arc<Access>>,
     caller: Caller,
-    /// Whether the client wants the call to end as soon as this node knows no leader.
+    /// Whether the client wants the call to end if this node has no leader.
     needs_leader: bool,
 }
 
 impl Context {
     /// Begins a call, if the client may use this method.
     pub fn begin(
-        shared: Arc<Shared>,
-        (caller, allowance): (Caller, Arc<Allowance>),
+        connection: &Connection,
         method: &'static Method,
         encoding: Encoding,
         headers: &HeaderMap,
     ) -> Result<Arc<Context>, Status> {
+        let (shared, caller) = (Arc::clone(&connection.shared), connection.caller);
+        let allowance = Arc::clone(match method.role {
+            Some(_) => &connection.allowance,
+            None => &connection.login_allowance,
+        });
         let authorization = headers.get("token").or(headers.get(AUTHORIZATION)).cloned();
         let name = if encoding == Encoding::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
         let needs_leader = headers.get(name).is_some_and(|it| it == "true");
@@ -86,14 +110,18 @@ impl Context {
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
-        if self.needs_leader && !self.has_leader() {
+        if self.needs_leader && self.is_cut_off() {
             return Err(Status::NO_LEADER);
         }
         Ok(())
     }
 
-    pub fn has_leader(&self) -> bool {
-        self.shared.node.serving().is_some_and(|it| it.handle.status().leader().is_some())
+    /// Whether this node has had no leader for longer than an election takes.
+    fn is_cut_off(&self) -> bool {
+        let Some(serving) = self.shared.node.serving() else { return true };
+        let (status, now) = (serving.handle.status(), serving.handle.now());
+        status.leader().is_none()
+            && LEADERLESS_MAX < now.since(serving.contact(&status).unwrap_or_default().min(now))
     }
 
     pub fn serving(&self) -> Result<&Serving, Status> {
@@ -128,21 +156,31 @@ impl Context {
         Ok(())
     }
 
-    pub fn reserve(&self, bytes: usize) -> Result<Share, Status> {
-        self.allowance.reserve(bytes).ok_or(Status::TOO_MANY_REQUESTS)
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
+        self.allowance.reserve(bytes).ok_or_else(|| self.no_memory())
     }
 
-    /// Carries out work. If it is slow, it waits for its turn among the calls of this connection, and runs
-    /// on a thread that serves no connections.
-    pub async fn run<F>(&self, is_slow: bool, work: F) -> F::Output
+    /// Clients only open a stream again after the code `Unavailable`.
+    pub fn no_memory(&self) -> Status {
+        let code = if self.method.is_stream { Code::Unavailable } else { Code::ResourceExhausted };
+        Status { code, ..Status::TOO_MANY_REQUESTS }
+    }
+
+    /// Carries out slow work on a thread that serves no connections, when it is its turn among the calls
+    /// of this connection.
+    pub async fn in_background<F>(&self, work: F) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        if !is_slow {
-            return work.await;
-        }
         let _turn = self.allowance.slow_calls.acquire().await;
         self.shared.in_background(work).await
+    }
+
+    pub async fn in_background_if<F>(&self, is_slow: bool, work: F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        if is_slow { Box::pin(self.in_background(work)).await } else { work.await }
     }
 
     /// The header of a response, with the current revision of this node.

@@ -7,7 +7,7 @@ use crate::front::access::Denied;
 use kv_proto::status::{Code, Status};
 use kv_service::request::{Failure, Outcome, Reason};
 
-/// A write that may have been applied has always "timed out". Clients may repeat it after other errors.
+/// A write that may have been applied is reported as "timed out", so that clients do not repeat it.
 pub fn of_failure(Failure { reason, outcome }: Failure) -> Status {
     match (outcome, reason) {
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
@@ -40,7 +40,7 @@ pub fn of_reason(reason: Reason) -> Status {
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
-            "a transaction, a delete or a lease has at most 100,000 keys; use smaller ranges",
+            "a transaction, a delete or a lease has at most 100,000 keys, and half as many with prev_kv",
         ),
         Reason::SeveralClusters { owners } => several_clusters(owners.keys()),
         Reason::Moved(moved) => {

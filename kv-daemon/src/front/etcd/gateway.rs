@@ -18,11 +18,10 @@ use warp::reply::Response;
 use warp::{Filter, Reply};
 
 use super::call::{Call, Transport};
-use super::context::Context;
+use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::accept::EndlessResponse;
-use crate::connection::allowance::Allowance;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
@@ -61,8 +60,8 @@ async fn answer(
         return Err(Status::new(Code::Unimplemented, "send this request with POST"));
     }
     let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };
-    let connection = (caller, Allowance::new(shared.response_budget.clone()));
-    let context = Context::begin(Arc::clone(&shared), connection, method, encoding, headers)?;
+    let connection = Connection::new(Arc::clone(&shared), caller);
+    let context = Context::begin(&connection, method, encoding, headers)?;
     // base64 needs four bytes for three.
     let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
     let body =
@@ -82,12 +81,7 @@ async fn answer(
             let _ = transport.send(error_chunk(&status)).await;
         }
     });
-    // The connection copies each chunk, so its memory stays counted until the next one is wanted.
-    let chunks = stream::unfold((responses, None), |(mut responses, last)| async move {
-        drop(last);
-        let chunk = responses.recv().await?;
-        Some((chunk.clone(), (responses, Some(chunk))))
-    });
+    let chunks = stream::poll_fn(move |cx| responses.poll_recv(cx));
     let mut response = warp::reply::stream(chunks.map(Ok::<_, Infallible>)).into_response();
     if method.is_endless() {
         response.extensions_mut().insert(EndlessResponse);

@@ -14,13 +14,12 @@ use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderMap, Request, Response, StatusCode};
 
 use super::call::{Call, Transport};
-use super::context::Context;
+use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
-use crate::connection::allowance::{Allowance, Share};
+use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyFault, time_allowed};
 use crate::connection::http2::ConnectionHandler;
-use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
 use kv_client::grpc::{GRPC, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
@@ -31,17 +30,13 @@ const CALL_BYTES: usize = 8 << 10;
 
 pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
     Arc::new(move |caller| {
-        let (shared, allowance) =
-            (Arc::clone(&shared), Allowance::new(shared.response_budget.clone()));
-        Box::new(move |request, respond| {
-            serve(Arc::clone(&shared), (caller, Arc::clone(&allowance)), request, respond).boxed()
-        })
+        let connection = Arc::new(Connection::new(Arc::clone(&shared), caller));
+        Box::new(move |request, respond| serve(Arc::clone(&connection), request, respond).boxed())
     })
 }
 
 async fn serve(
-    shared: Arc<Shared>,
-    connection: (Caller, Arc<Allowance>),
+    connection: Arc<Connection>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) {
@@ -58,7 +53,7 @@ async fn serve(
     let mut responses = Responses { respond, body: None };
     let served = async {
         let method = Method::of_grpc(head.uri.path())?;
-        let context = Context::begin(shared, connection, method, Encoding::Grpc, &head.headers)?;
+        let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
         let memory = context.reserve(CALL_BYTES)?;
         // Some clients send their first request only after the headers of the response.
@@ -87,7 +82,7 @@ struct GrpcStream<'a> {
     buffer: BytesMut,
     /// Since when the call waits for the rest of the next request.
     begun: Option<Instant>,
-    memory: Share,
+    memory: Reservation,
     responses: &'a mut Responses,
 }
 
@@ -112,7 +107,7 @@ impl GrpcStream<'_> {
         };
         let Some(piece) = piece.transpose().map_err(|_| canceled())? else { return Ok(false) };
         if !self.memory.resize(CALL_BYTES + self.buffer.len() + piece.len()) {
-            return Err(Status::TOO_MANY_REQUESTS);
+            return Err(self.context.no_memory());
         }
         self.buffer.extend_from_slice(&piece);
         self.requests.flow_control().release_capacity(piece.len()).map_err(|_| canceled())?;

@@ -61,7 +61,7 @@ async fn query(
             Err(refusal) => Err(of_reason(refusal.into())),
         }
     };
-    context.run(true, read).await
+    context.in_background(read).await
 }
 
 pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutResponse, Status> {

@@ -55,11 +55,11 @@ pub async fn keep_alive(mut call: Call<'_>) -> Result<(), Status> {
         let Some(first) = first? else { return Ok(()) };
         let (mut requests, mut memory) = (vec![first], Vec::new());
         while requests.len() < RENEWALS_MAX
-            && let Ok(share) = call.context.reserve(RENEWAL_BYTES)
+            && let Ok(reservation) = call.context.reserve(RENEWAL_BYTES)
             && let Some(Some(request)) = call.receive().now_or_never().transpose()?
         {
             requests.push(request);
-            memory.push(share);
+            memory.push(reservation);
         }
         let responses =
             try_join_all(requests.into_iter().map(|it| renew(&call.context, it))).await?;

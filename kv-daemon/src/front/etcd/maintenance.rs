@@ -70,7 +70,10 @@ fn is_full(context: &Context) -> Result<bool, Status> {
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
     let store = context.serving()?.store.view();
     let header = context.header_at(store.revision());
-    Ok(HashResponse { header, hash: context.run(true, async move { store.digest() as u32 }).await })
+    Ok(HashResponse {
+        header,
+        hash: context.in_background(async move { store.digest() as u32 }).await,
+    })
 }
 
 pub async fn hash_kv(
@@ -87,7 +90,7 @@ pub async fn hash_kv(
         0 => -1,
         oldest => oldest as i64,
     };
-    let hash = context.run(true, checksum(store, revision)).await?;
+    let hash = context.in_background(checksum(store, revision)).await?;
     Ok(HashKvResponse { header, hash, compact_revision })
 }
 

@@ -46,7 +46,7 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     let _memory = context.reserve(bytes)?;
     let is_long = SHORT_MESSAGE_BYTES_MAX < bytes;
     let this = Arc::clone(&context);
-    let translated = context.run(is_long, async move {
+    let translated = context.in_background_if(is_long, async move {
         let (command, branches) = translate(request, 1)?;
         command.key_ranges().iter().try_for_each(|range| this.allow_range(range))?;
         Ok::<_, Status>((command.into_request(), branches))
@@ -54,7 +54,7 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     let (request, branches) = translated.await?;
     // A transaction that only reads is executed by the thread that asks.
     let (this, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
-    let executed = context.run(is_slow, async move {
+    let executed = context.in_background_if(is_slow, async move {
         let Answer::Transaction(result) = this.ask(request).await? else { return Err(internal()) };
         let has_changes = result.operations.iter().any(is_change);
         let mut results = Results {

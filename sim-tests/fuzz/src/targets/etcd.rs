@@ -4,11 +4,13 @@
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
+use kv_proto::authority::AuthorityEraser;
 use kv_proto::encoding::{Encoding, Message, take_document, take_frame};
 use kv_proto::{AuthenticateRequest, MemberAddRequest, TxnRequest, WatchRequest};
 
-/// The input is a frame of gRPC, or the message in one.
+/// The input is a frame of gRPC, the message in one, or the bytes of a connection.
 pub fn grpc(input: &[u8]) -> bool {
+    AuthorityEraser::default().erase(&mut input.to_vec());
     let framed = take_frame(&mut BytesMut::from(input), 1 << 20).ok().flatten();
     any_request(Encoding::Grpc, &framed.unwrap_or(Bytes::copy_from_slice(input)))
 }

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::watcher::{Progress, Watcher};
+use self::watcher::{Position, Watcher};
 use super::call::Call;
 use super::errors::canceled;
 use kv_proto::status::{Code, Status};
@@ -140,8 +140,8 @@ impl WatchStream<'_> {
         self.call.context.check()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
         match watcher.send_next(&mut self.call, last).await? {
-            Progress::Before(next) => Ok(next <= last),
-            Progress::Ended(why) => self.cancel(id, why).await.map(|()| false),
+            Position::Before(next) => Ok(next <= last),
+            Position::Ended(why) => self.cancel(id, why).await.map(|()| false),
         }
     }
 

@@ -9,12 +9,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, BoxStream};
+use tokio::time::timeout;
 
-use crate::connection::allowance::Share;
+use crate::connection::allowance::Reservation;
 use crate::front::etcd::call::{Call, MEMORY_INTERVAL};
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
-use crate::front::etcd::errors::of_reason;
+use crate::front::etcd::errors::{canceled, of_reason};
 use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
 use crate::watches::OpenWatch;
 use kv_proto::event::EventType;
@@ -47,14 +48,14 @@ pub struct Watcher {
     wants_fragments: bool,
     watch: Watch,
     open: Arc<OpenWatch>,
-    /// The memory that the next events were found to need, while there is not enough.
-    missing_bytes: usize,
+    /// How many bytes its next events need, and since when there are not enough.
+    waits_for_memory: Option<(usize, Instant)>,
     /// Ends the stream that [`Watcher::open`] has returned.
     stop_waking: AbortHandle,
-    _memory: Share,
+    _memory: Reservation,
 }
 
-pub enum Progress {
+pub enum Position {
     /// All events before this revision were sent.
     Before(u64),
     /// The watch cannot go on. The response says why.
@@ -70,7 +71,8 @@ impl Watcher {
         request: WatchCreateRequest,
         revision: u64,
     ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
-        // Copies, so that the watch does not keep the buffer of the request. No key is the lowest one.
+        // Copies, so that the watch does not keep the buffer of the request. An empty key means the
+        // lowest key.
         let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
         let range = convert::range(&key, &Bytes::copy_from_slice(&request.range_end))?;
         if !range.ends_after(&range.start) {
@@ -103,7 +105,7 @@ impl Watcher {
             wants_fragments: request.fragment,
             watch: Watch::from(range, EventId { revision: start, number: 0 }),
             open,
-            missing_bytes: 0,
+            waits_for_memory: None,
             stop_waking,
             _memory: memory,
         };
@@ -111,49 +113,67 @@ impl Watcher {
     }
 
     /// Sends the next events, but none after the revision `last`. If there are more, the watch is woken.
-    pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Progress, Status> {
+    pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Position, Status> {
         if self.open.has_ended() {
             return Err(Status::NO_LEADER);
         }
-        let Ok(mut share) = call.context.reserve(self.missing_bytes) else {
-            tokio::time::sleep(MEMORY_INTERVAL).await;
-            return Ok(self.rewind(self.watch.next().revision));
-        };
+        let mut reservation = call.context.allowance.empty_reservation();
+        if let Some((bytes, since)) = self.waits_for_memory
+            && !reservation.resize(bytes)
+        {
+            if call.context.shared.limits.write_timeout < since.elapsed() {
+                return Err(call.context.no_memory());
+            }
+            return match timeout(MEMORY_INTERVAL, call.transport.canceled()).await {
+                Ok(()) => Err(canceled()),
+                Err(_) => Ok(self.rewind(self.watch.next().revision)),
+            };
+        }
         let events = match self.read(&call.context.serving()?.store, last) {
             Ok(events) => events,
             Err(Compacted { oldest }) => {
                 let compact_revision = oldest as i64;
-                return Ok(Progress::Ended(WatchResponse {
+                return Ok(Position::Ended(WatchResponse {
                     compact_revision,
                     ..Default::default()
                 }));
             }
         };
         let next = self.watch.next().revision;
-        let Some(first) = events.first() else { return Ok(Progress::Before(next)) };
+        let Some(first) = events.first() else { return Ok(Position::Before(next)) };
         let bytes = events.iter().map(size).sum();
         if RESPONSE_BYTES_MAX < bytes && 1 < events.len() && !self.wants_fragments {
             let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
-            return Ok(Progress::Ended(WatchResponse { cancel_reason, ..Default::default() }));
+            return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
-        // A watch that waits for memory keeps no events. It reads them again.
-        self.missing_bytes = if share.resize(bytes) { 0 } else { bytes };
-        if self.missing_bytes != 0 {
+        // Each fragment reserves the memory for its values when it is its turn.
+        let has_fragments = self.wants_fragments && BATCH_BYTES_MAX < bytes;
+        let bytes = if has_fragments { events.len() * EVENT_BYTES } else { bytes };
+        self.waits_for_memory = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
+        if self.waits_for_memory.is_some() {
+            // It keeps no events meanwhile, but reads them again.
             return Ok(self.rewind(first.id.revision));
         }
-        let (share, header) = (Arc::new(share), call.context.header_at(next - 1));
+        let (header, watch_id) = (call.context.header_at(next - 1), self.id);
+        let response = |events, fragment| WatchResponse {
+            header,
+            watch_id,
+            events,
+            fragment,
+            ..Default::default()
+        };
         let mut rest = events.into_iter();
-        while rest.len() != 0 {
-            let count =
-                if self.wants_fragments { fitting(rest.as_slice().chunks(1)) } else { rest.len() };
-            let events = rest.by_ref().take(count).map(translate).collect();
-            let (watch_id, fragment) = (self.id, rest.len() != 0);
-            let response =
-                WatchResponse { header, watch_id, events, fragment, ..Default::default() };
-            call.send_with(response, Arc::clone(&share)).await?;
+        if has_fragments {
+            while rest.len() != 0 {
+                let count = fitting(rest.as_slice().chunks(1));
+                let events = rest.by_ref().take(count).map(translate).collect();
+                call.send(response(events, rest.len() != 0)).await?;
+            }
+        } else {
+            call.send_with(response(rest.map(translate).collect(), false), reservation).await?;
         }
         self.last_response = Instant::now();
-        Ok(Progress::Before(next))
+        Ok(Position::Before(next))
     }
 
     /// Reads the events for one response. They are whole revisions, up to `last`.
@@ -177,9 +197,9 @@ impl Watcher {
         Ok(events)
     }
 
-    fn rewind(&mut self, revision: u64) -> Progress {
+    fn rewind(&mut self, revision: u64) -> Position {
         self.open.rewind(&mut self.watch, revision);
-        Progress::Before(revision)
+        Position::Before(revision)
     }
 }
 

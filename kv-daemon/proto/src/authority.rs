@@ -1,0 +1,196 @@
+//! Overwrites the value of the header `:authority` in the bytes that a client of HTTP/2 sends.
+//!
+//! Clients of gRPC put their configured target there, such as `http://host:2379` (etcdctl 3.4) or a list
+//! of addresses. etcd does not look at it, and neither does a node, but the crate h2 refuses a call
+//! unless it is `host:port`.
+//!
+//! Each byte becomes an `X`. So frames keep their lengths, and the entry in the table of HPACK (RFC 7541)
+//! is not larger than that of the client, whose indexes therefore stay valid.
+
+const PREFACE_BYTES: usize = 24;
+const FRAME_HEAD_BYTES: usize = 9;
+/// The type of a frame with headers, and two of its flags.
+const HEADERS: u8 = 1;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+
+const NAME: &[u8] = b":authority";
+/// The index of that name in the static table of HPACK.
+const NAME_INDEX: u8 = 1;
+/// `X` in the Huffman code of HPACK.
+const HUFFMAN_X: u8 = 0xfc;
+
+/// Follows the bytes of one connection from their beginning.
+#[derive(Debug)]
+pub struct AuthorityEraser {
+    /// How many of the next bytes are of no interest.
+    skipped: usize,
+    /// How many bytes of headers follow them. Then the next frame begins.
+    header_bytes: usize,
+    expected: Expected,
+    /// What has arrived of the head of the next frame.
+    head: Vec<u8>,
+}
+
+/// What the next byte of the headers is.
+#[derive(Clone, Copy, Debug)]
+enum Expected {
+    Header,
+    RestOfIndex { has_value: bool },
+    Length(Text),
+    RestOfLength { text: Text, length: usize, shift: u32 },
+    Bytes { text: Text, left: usize },
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Text {
+    Name { is_authority: bool },
+    Value { replacement: Option<u8> },
+}
+
+impl Default for AuthorityEraser {
+    fn default() -> AuthorityEraser {
+        AuthorityEraser {
+            skipped: PREFACE_BYTES,
+            header_bytes: 0,
+            expected: Expected::Header,
+            head: Vec::new(),
+        }
+    }
+}
+
+impl AuthorityEraser {
+    /// Changes the next bytes of the connection.
+    pub fn erase(&mut self, mut bytes: &mut [u8]) {
+        loop {
+            let skipped = self.skipped.min(bytes.len());
+            self.skipped -= skipped;
+            let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
+            if self.header_bytes == 0 {
+                self.read_head(*byte);
+            } else {
+                self.header_bytes -= 1;
+                self.expected = self.expected.after(byte);
+            }
+            bytes = rest;
+        }
+    }
+
+    fn read_head(&mut self, byte: u8) {
+        self.head.push(byte);
+        let Some(&[a, b, c, kind, flags, ..]) = self.head.first_chunk::<FRAME_HEAD_BYTES>() else {
+            return;
+        };
+        self.head.clear();
+        let length = u32::from_be_bytes([0, a, b, c]) as usize;
+        // Clients of gRPC use no padding, and send `:authority` in the first frame of a call.
+        self.skipped = match (kind, flags & (PADDED | PRIORITY)) {
+            (HEADERS, 0) => 0,
+            (HEADERS, PRIORITY) => PRIORITY_BYTES.min(length),
+            _ => length,
+        };
+        (self.header_bytes, self.expected) = (length - self.skipped, Expected::Header);
+    }
+}
+
+impl Expected {
+    /// RFC 7541, sections 5 and 6.
+    fn after(self, byte: &mut u8) -> Expected {
+        let (has_high_bit, low_bits) = (0x80 <= *byte, usize::from(*byte & 0x7f));
+        match self {
+            Expected::Header => {
+                let (mask, has_value) = match *byte {
+                    0x80.. => (0x7f, false),
+                    0x40.. => (0x3f, true),
+                    0x20.. => (0x1f, false),
+                    _ => (0x0f, true),
+                };
+                match *byte & mask {
+                    index if index == mask => Expected::RestOfIndex { has_value },
+                    _ if !has_value => Expected::Header,
+                    0 => Expected::Length(Text::Name { is_authority: false }),
+                    index => Expected::value(index == NAME_INDEX),
+                }
+            }
+            Expected::RestOfIndex { .. } if has_high_bit => self,
+            Expected::RestOfIndex { has_value: true } => Expected::value(false),
+            Expected::RestOfIndex { has_value: false } => Expected::Header,
+            // Here the high bit means the Huffman code.
+            Expected::Length(mut text) => {
+                match &mut text {
+                    Text::Name { is_authority } => *is_authority = usize::from(*byte) == NAME.len(),
+                    Text::Value { replacement: Some(x) } if has_high_bit => *x = HUFFMAN_X,
+                    Text::Value { .. } => {}
+                }
+                match low_bits {
+                    0x7f => Expected::RestOfLength { text, length: low_bits, shift: 0 },
+                    length => Expected::bytes(text, length),
+                }
+            }
+            Expected::RestOfLength { text, length, shift } => {
+                let length = length.saturating_add(low_bits.unbounded_shl(shift));
+                match has_high_bit {
+                    true => Expected::RestOfLength { text, length, shift: shift + 7 },
+                    false => Expected::bytes(text, length),
+                }
+            }
+            Expected::Bytes { mut text, left } => {
+                match &mut text {
+                    Text::Name { is_authority } => {
+                        *is_authority = *is_authority && NAME[NAME.len() - left] == *byte;
+                    }
+                    Text::Value { replacement } => *byte = replacement.unwrap_or(*byte),
+                }
+                Expected::bytes(text, left - 1)
+            }
+        }
+    }
+
+    fn value(is_authority: bool) -> Expected {
+        Expected::Length(Text::Value { replacement: is_authority.then_some(b'X') })
+    }
+
+    fn bytes(text: Text, left: usize) -> Expected {
+        match (text, left) {
+            (Text::Name { is_authority }, 0) => Expected::value(is_authority),
+            (Text::Value { .. }, 0) => Expected::Header,
+            _ => Expected::Bytes { text, left },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_authority_changes_however_the_bytes_arrive() {
+        let connection = |plain: &[u8], huffman: &[u8]| {
+            let frame = |kind, flags, payload: &[u8]| {
+                [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 1], payload].concat()
+            };
+            [
+                vec![1; PREFACE_BYTES],
+                frame(0, 0, b"\x41\x03a/b"),
+                frame(
+                    HEADERS,
+                    4,
+                    &[b"\x83\xff\x01\x44\x7f\x01", &[1; 128][..], b"\x41\x03", plain].concat(),
+                ),
+                frame(HEADERS, PRIORITY, &[b"AAAAA\x01\x82", huffman].concat()),
+                frame(
+                    HEADERS,
+                    4,
+                    &[b"\0\x0auser-agent\x01/\x40\x0a:authority\x03", plain].concat(),
+                ),
+            ]
+            .concat()
+        };
+        for size in [1, 2, 7, 1000] {
+            let (mut bytes, mut eraser) = (connection(b"a/b", b"ab"), AuthorityEraser::default());
+            bytes.chunks_mut(size).for_each(|piece| eraser.erase(piece));
+            assert_eq!(bytes, connection(b"XXX", &[HUFFMAN_X; 2]));
+        }
+    }
+}
