@@ -416,6 +416,17 @@ fn a_newer_format_is_refused_and_both_versions_are_named() {
     assert!(matches!(error, StorageError::NewerFormat { found: 2, known: 1, .. }), "{error}");
 }
 
+/// Seed 15943: the node started, and deleted the snapshot of a newer program.
+#[test]
+fn a_header_that_the_disk_cannot_read_is_not_ignored() {
+    let disk = SimulatedDisk::default();
+    let snapshots = snapshots(&disk, OWNER);
+    write(&snapshots, at(5, 2), &[b"abc"]);
+    disk.fail_nth(OpKind::Read, 1);
+    assert!(matches!(snapshots.refuse_foreign(), Err(StorageError::Io { .. })));
+    snapshots.refuse_foreign().unwrap();
+}
+
 #[test]
 fn all_snapshots_except_the_marked_ones_are_removed() {
     let disk = SimulatedDisk::default();

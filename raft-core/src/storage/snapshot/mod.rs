@@ -127,8 +127,8 @@ impl SnapshotStore {
     }
 
     /// Fails if a snapshot belongs to another node or cluster (directories were mixed up) or has a
-    /// newer format (this program is too old), even if no mark in the log names it. A header that
-    /// cannot be read is ignored here; whether that matters depends on the log.
+    /// newer format (this program is too old), even if no mark in the log names it. So it also fails
+    /// if the disk cannot read a header. A damaged one is ignored here; whether that matters depends on the log.
     pub fn refuse_foreign(&self) -> Result<(), StorageError> {
         for position in self.list()? {
             if let Err(error) = self.meta(position)
@@ -137,6 +137,7 @@ impl SnapshotStore {
                     StorageError::ForeignNode { .. }
                         | StorageError::ForeignCluster { .. }
                         | StorageError::NewerFormat { .. }
+                        | StorageError::Io { .. }
                 )
             {
                 return Err(error);

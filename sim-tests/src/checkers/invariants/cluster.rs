@@ -98,6 +98,8 @@ struct ProcessRecord {
     led: Term,
     /// When it last got the answer to a heartbeat.
     heartbeat_answered: Time,
+    /// The same, as it was after its last pass.
+    answered_before_pass: Time,
     /// The newest heartbeat that each node has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
     /// The newest message of a leader that it has received: the term and the id.
@@ -356,6 +358,7 @@ impl<A: App> ClusterRules<A> {
             transfers: BTreeMap::new(),
             led: Term(0),
             heartbeat_answered: Time(0),
+            answered_before_pass: Time(0),
             answered_rounds: BTreeMap::new(),
             newest_from_leader: (Term(0), 0),
             contact_before: None,
@@ -501,6 +504,9 @@ impl<A: App> ClusterRules<A> {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         let disk = self.disks.entry(node).or_default();
         disk.note_install(raft);
+        // After a pause, a leader may compact its log before it reads the answers that have waited.
+        let answered = process.answered_before_pass;
+        process.answered_before_pass = process.heartbeat_answered;
         let before = process.raft;
         let now = RaftState::of(raft);
         process.raft = now;
@@ -521,7 +527,7 @@ impl<A: App> ClusterRules<A> {
             // Before its election, a node may have removed entries that others need. And one that
             // hears from nobody does not know what they need.
             let settings = view.plan().settings_of(machine);
-            let has_contact = time < process.heartbeat_answered + settings.election_timeout_min / 4;
+            let has_contact = time < answered + settings.election_timeout_min / 4;
             if before.role == RoleName::Leader && before.start < now.start && has_contact {
                 snapshots::check_kept_log(
                     machine,

@@ -56,7 +56,9 @@ impl Durable {
         check_hard_state(node, self.hard_state, found.hard_state)?;
         let last = self.log.last_common(issued);
         let snapshot = found.snapshot.as_ref().map(|meta| meta.position).unwrap_or_default();
+        // Entries of an older term after a snapshot conflict with it, so its installation removes them.
         let covered = last.index <= snapshot.index
+            || last.term < snapshot.term
             || found.entries.iter().any(|entry| entry.position == last)
             || found.log_start == last;
         ensure(covered, Rule::I14, || {
