@@ -57,6 +57,10 @@ const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request, which shows whether it comes
 /// from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much the kernel takes for a client that does not read. By default it takes 4 MiB, and copying
+/// that for many clients delays the answers of other nodes for longer than an election timeout.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
 /// Answered on reserved connections too. Otherwise a supervisor would restart a node that has too
 /// many clients.
@@ -243,6 +247,8 @@ async fn accept(
             if let Ok(stream) = TcpStream::from_std(stream) {
                 // Keep-alive detects clients and other nodes whose machine has failed.
                 let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream));
+                #[cfg(target_os = "linux")]
+                let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 let accepted = security.accept(stream, from);
                 match tokio::time::timeout(limits.head_timeout, accepted).await {
                     Ok(Ok((stream, caller))) => {

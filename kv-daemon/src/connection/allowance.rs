@@ -44,6 +44,12 @@ impl Allowance {
         })
     }
 
+    /// Whether the memory that is left has to stay free for short calls and their responses.
+    pub fn is_almost_full(&self) -> bool {
+        let ([small, _], _) = *self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        BYTES_MAX[0] / 16 * 15 < small
+    }
+
     pub fn empty_reservation(self: &Arc<Allowance>) -> Reservation {
         Reservation { allowance: Arc::clone(self), bytes: 0 }
     }

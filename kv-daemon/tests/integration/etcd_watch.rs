@@ -146,3 +146,30 @@ fn a_watch_gets_writes_that_are_applied_together_with_their_compaction() {
         assert_eq!(revisions(&grpc.next(&mut watch)), [wanted]);
     }
 }
+
+#[test]
+fn fragments_need_no_memory_beyond_that_of_their_watch() {
+    let node = OneNode::start_with("", |config| config.http.bodies_bytes_max = 1 << 20);
+    let put = |n: usize| json!({ "put": { "key": n.to_string(), "value": "" } });
+    let body = json!({ "success": (0..2500).map(put).collect::<Vec<_>>() }).to_string();
+    assert_eq!(node.ask("POST", "/txn", &[], body.as_bytes()).status, 200);
+    let grpc = Grpc::to(node.port());
+    let mut watch =
+        grpc.watch(json!({ "range_end": "AA==", "start_revision": 1, "fragment": true }));
+    assert_eq!([(); 2].map(|()| grpc.next(&mut watch).fragment), [true, false]);
+}
+
+#[test]
+fn too_many_watches_leave_memory_for_other_calls() {
+    let node = OneNode::start("");
+    let grpc = Grpc::to(node.port());
+    let create = json!({ "key": base64([7; 4000]), "start_revision": 1 });
+    let (mut stream, create) =
+        (grpc.watch(create.clone()), request(json!({ "create_request": create })));
+    let is_refused = |_| {
+        stream.send(&create);
+        grpc.next(&mut stream).canceled
+    };
+    assert!((0..4000).any(is_refused));
+    grpc.put("a", b"1");
+}

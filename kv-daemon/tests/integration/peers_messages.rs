@@ -225,9 +225,9 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
         )
     };
     for (head, named) in [
-        (head("1", "1", "c1", "2"), "copies of one data directory"),
-        (head("2", "7", "c1", "2"), "the message is for node n7"),
-        (head("2", "1", "c2", "2"), "00000000000000c2"),
+        (head("1", "1", "c1", "3"), "copies of one data directory"),
+        (head("2", "7", "c1", "3"), "the message is for node n7"),
+        (head("2", "1", "c2", "3"), "00000000000000c2"),
         (head("2", "1", "c1", "1"), "protocol 1"),
     ] {
         let (status, text) = send_http(&one.address, &head, b"");

@@ -92,7 +92,7 @@ impl<'a> Call<'a> {
         let (bytes, begin) = (memory_for(self.context.encoding, &response), Instant::now());
         loop {
             match self.context.reserve(bytes) {
-                Ok(reservation) => return self.send_with(response, reservation).await,
+                Ok(reservation) => return self.send_with(response, Arc::new(reservation)).await,
                 Err(status) if self.context.shared.limits.write_timeout < begin.elapsed() => {
                     return Err(status);
                 }
@@ -105,7 +105,7 @@ impl<'a> Call<'a> {
     pub async fn send_with(
         &mut self,
         response: impl Message,
-        reservation: Reservation,
+        reservation: Arc<Reservation>,
     ) -> Result<(), Status> {
         let bytes = encode(&self.context, response, reservation).await;
         self.transport.send(bytes).await

@@ -83,6 +83,9 @@ impl Watcher {
         if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
             return Err(of_reason(Reason::Moved(Box::new(moved))));
         }
+        if context.allowance.is_almost_full() {
+            return Err(context.no_memory());
+        }
         let memory = context.reserve(WATCH_BYTES + 2 * key.len() + request.range_end.len())?;
         let open = Arc::new(OpenWatch::new(Arc::clone(&context.shared.node), range.clone()));
         let changes = stream::unfold(Arc::clone(&open), move |open| async move {
@@ -146,31 +149,24 @@ impl Watcher {
             let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
             return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
-        // Each fragment reserves the memory for its values when it is its turn.
-        let has_fragments = self.wants_fragments && BATCH_BYTES_MAX < bytes;
-        let bytes = if has_fragments { events.len() * EVENT_BYTES } else { bytes };
+        // Everything is reserved at once. Otherwise watches could wait for each other's memory for ever.
+        let bytes =
+            if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
         self.waits_for_memory = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
         if self.waits_for_memory.is_some() {
             // It keeps no events meanwhile, but reads them again.
             return Ok(self.rewind(first.id.revision));
         }
         let (header, watch_id) = (call.context.header_at(next - 1), self.id);
-        let response = |events, fragment| WatchResponse {
-            header,
-            watch_id,
-            events,
-            fragment,
-            ..Default::default()
-        };
-        let mut rest = events.into_iter();
-        if has_fragments {
-            while rest.len() != 0 {
-                let count = fitting(rest.as_slice().chunks(1));
-                let events = rest.by_ref().take(count).map(translate).collect();
-                call.send(response(events, rest.len() != 0)).await?;
-            }
-        } else {
-            call.send_with(response(rest.map(translate).collect(), false), reservation).await?;
+        let (mut rest, reservation) = (events.into_iter(), Arc::new(reservation));
+        while rest.len() != 0 {
+            let count =
+                if self.wants_fragments { fitting(rest.as_slice().chunks(1)) } else { rest.len() };
+            let events = rest.by_ref().take(count).map(translate).collect();
+            let fragment = rest.len() != 0;
+            let response =
+                WatchResponse { header, watch_id, events, fragment, ..Default::default() };
+            call.send_with(response, Arc::clone(&reservation)).await?;
         }
         self.last_response = Instant::now();
         Ok(Position::Before(next))
@@ -220,6 +216,11 @@ fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
         count += group.len();
     }
     count
+}
+
+/// One fragment is encoded while the one before it is still being sent.
+fn memory_for_fragments(events: &[Event]) -> usize {
+    events.len() * EVENT_BYTES + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
 }
 
 fn size(event: &Event) -> usize {
