@@ -55,6 +55,10 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     if builder.try_init().is_ok() {
         thread::Builder::new().name("log-lines".to_owned()).spawn(move || write_lines(&lines))?;
     }
+    if log::max_level() < log::LevelFilter::Debug {
+        // Otherwise h2 prepares its traces for the log, which takes a tenth of the time of a gRPC call.
+        let _ = tracing::dispatcher::set_global_default(tracing::Dispatch::none());
+    }
     Ok(())
 }
 

@@ -274,11 +274,12 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
             };
             let range = KeyRange::with_prefix(b"{t}");
             let list = ListQuery { range, limit: 10, ..ListQuery::default() };
-            let then = vec![
-                Operation::Put { key: key.clone(), value },
-                Operation::Expire { key, expiry },
-                Operation::List(Box::new(list)),
-            ];
+            let mut then = vec![Operation::Put { key: key.clone(), value }];
+            // A put alone takes the key from its lease.
+            if !op.size.is_multiple_of(5) {
+                then.push(Operation::Expire { key, expiry });
+            }
+            then.push(Operation::List(Box::new(list)));
             return Command { then, ..Command::default() }.into_request();
         }
     };
