@@ -1,5 +1,5 @@
 //! Measures servers with etcd's API over gRPC, in turns: puts and linearizable gets of 64 clients, and the
-//! time from sending a put to receiving its event. Prints the medians of five rounds.
+//! time from sending a put to receiving its event. Prints the medians of eleven rounds.
 //!
 //! `cargo run --release --example etcd_bench -- localhost:2379 localhost:8001`
 //!
@@ -24,11 +24,13 @@ use tokio::task::JoinSet;
 
 const CLIENTS: usize = 64;
 const KEYS_PER_CLIENT: usize = 100;
-const ROUNDS: usize = 5;
-const DURATION: Duration = Duration::from_secs(2);
+const ROUNDS: usize = 11;
+const DURATION: Duration = Duration::from_secs(1);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // Otherwise h2 spends a tenth of its time on traces that nobody reads.
+    tracing::dispatcher::set_global_default(tracing::Dispatch::none())?;
     let servers: Vec<ServerUrl> =
         env::args().skip(1).map(|it| it.parse()).collect::<Result<_, _>>()?;
     let connections: usize = env::var("CONNECTIONS").map_or(Ok(1), |it| it.parse())?;

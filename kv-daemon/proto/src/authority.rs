@@ -73,6 +73,12 @@ impl AuthorityEraser {
                 self.header_bytes -= 1;
                 self.expected = self.expected.after(byte);
             }
+            if let Expected::Bytes { text: Text::Value { replacement: None }, left } = self.expected
+            {
+                self.skipped = left.min(self.header_bytes);
+                (self.header_bytes, self.expected) =
+                    (self.header_bytes - self.skipped, Expected::Header);
+            }
             bytes = rest;
         }
     }

@@ -53,6 +53,7 @@ impl<'a> Reader<'a> {
 
     /// Reads an integer in LEB128. Only the shortest form is accepted, so that each command has one
     /// encoding.
+    #[inline]
     pub fn varint(&mut self, field: &str) -> Result<u64, Malformed> {
         // Most lengths and counts have one byte.
         if let Some(byte) = self.bytes.get(self.at).filter(|byte| **byte < 0x80) {
@@ -63,6 +64,7 @@ impl<'a> Reader<'a> {
         self.long_varint(field)
     }
 
+    #[inline(never)]
     fn long_varint(&mut self, field: &str) -> Result<u64, Malformed> {
         let (begin, mut value) = (self.at, 0);
         for shift in (0..64).step_by(7) {

@@ -14,7 +14,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::future::Either::{Left, Right};
+use futures_util::future::select;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, ORIGIN, RETRY_AFTER};
@@ -36,7 +39,7 @@ use warp::{Filter, Rejection};
 use crate::config::HttpLimits;
 use crate::connection::body::{ReservedMemory, counted};
 use crate::connection::http2::{self, ConnectionHandler};
-use crate::connection::timeouts::{PhaseTimer, TimedStream, check_interval};
+use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES};
 use crate::connection::workers::{Workers, spawn_on};
 
@@ -308,17 +311,11 @@ async fn serve(
 ) {
     let timer = PhaseTimer::new();
     let mut stream = TimedStream::new(stream, Arc::clone(&timer));
-    let overdue = async {
-        let mut check = check_interval(limits);
-        while timer.overdue(limits).is_none() {
-            check.tick().await;
-        }
-    };
     let is_http2 = tokio::select! {
         biased;
         is_http2 = stream.is_http2() => is_http2,
         _ = stopping.changed() => return,
-        () = overdue => return,
+        _ = timer.until_overdue(limits) => return,
     };
     // The futures are boxed, so that a connection takes only the memory for its own protocol.
     match is_http2 {
@@ -431,30 +428,23 @@ async fn serve_http1(
 
     let mut connection = std::pin::pin!(connection);
 
-    let mut check = check_interval(limits);
-    let mut is_stopping = *stopping.borrow();
-    if is_stopping {
-        connection.as_mut().graceful_shutdown();
-    }
+    // In a `FuturesUnordered` they are only polled when they are woken, and not for each request.
+    let stopped = async {
+        let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
+        None
+    };
+    let mut ends = FuturesUnordered::from_iter([
+        stopped.boxed(),
+        timer.until_overdue(limits).map(Some).boxed(),
+    ]);
     loop {
-        tokio::select! {
-            biased;
-            result = connection.as_mut() => {
-                if let Err(error) = result {
-                    log::debug!("connection from {from}: {error}");
-                }
-                return;
+        match select(connection.as_mut(), ends.next()).await {
+            Left((Ok(()), _)) => return,
+            Left((Err(error), _)) => return log::debug!("connection from {from}: {error}"),
+            Right((Some(Some(what)), _)) => {
+                return log::debug!("connection from {from}: closed after a timeout ({what:?})");
             }
-            _ = stopping.changed(), if !is_stopping => {
-                is_stopping = true;
-                connection.as_mut().graceful_shutdown();
-            }
-            _ = check.tick() => {
-                if let Some(what) = timer.overdue(limits) {
-                    log::debug!("connection from {from}: closed after a timeout ({what:?})");
-                    return;
-                }
-            }
+            Right(_) => connection.as_mut().graceful_shutdown(),
         }
     }
 }

@@ -15,7 +15,7 @@ use warp::http::header::CONTENT_LENGTH;
 
 /// Bodies up to this size do not count against the budget, because the limit on connections already
 /// bounds them.
-const SMALL_BODY_BYTES: u64 = 64 << 10;
+pub const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The budget is counted in units of this many bytes.
 const UNIT_BYTES: u64 = 4 << 10;
 /// The lowest average speed of a body, measured after the first timeout has passed: 16 KiB/s.

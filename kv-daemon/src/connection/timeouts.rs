@@ -36,7 +36,7 @@ const HTTP2_BEGIN: &[u8] = b"PRI";
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
-/// The value of `write_blocked_since` while writing is not blocked.
+/// Stands for no time.
 const NEVER: u64 = u64::MAX;
 
 /// What a connection is doing, and since when. Its socket, its service and its task share this.
@@ -44,7 +44,8 @@ const NEVER: u64 = u64::MAX;
 pub struct PhaseTimer {
     origin: Instant,
     phase: AtomicU8,
-    /// When the phase began, in milliseconds after `origin`.
+    /// When the phase began, in milliseconds after `origin`. A request only sets it to [`NEVER`], and the
+    /// next check to its own time, so that requests need not read the clock.
     phase_since: AtomicU64,
     /// Since when the client has not read its response, in milliseconds after `origin`, or
     /// [`NEVER`].
@@ -95,15 +96,25 @@ impl PhaseTimer {
     /// Called when hyper has taken the whole response, or has dropped it. What the socket has not
     /// accepted yet is subject to `write_timeout`.
     pub fn response_sent(&self) {
-        self.phase_since.store(self.now(), Ordering::Relaxed);
+        self.phase_since.store(NEVER, Ordering::Relaxed);
         self.phase.store(IDLE, Ordering::Relaxed);
+    }
+
+    pub async fn until_overdue(&self, limits: &HttpLimits) -> Overdue {
+        let mut check = check_interval(limits);
+        loop {
+            check.tick().await;
+            if let Some(what) = self.overdue(limits) {
+                return what;
+            }
+        }
     }
 
     pub fn overdue(&self, limits: &HttpLimits) -> Option<Overdue> {
         let past = |since: u64, limit: Duration| {
             since != NEVER && limit < Duration::from_millis(self.now().saturating_sub(since))
         };
-        let since = self.phase_since.load(Ordering::Relaxed);
+        let since = self.phase_since.fetch_min(self.now(), Ordering::Relaxed);
         if past(self.write_blocked_since.load(Ordering::Relaxed), limits.write_timeout) {
             return Some(Overdue::Write);
         }
@@ -121,7 +132,7 @@ impl PhaseTimer {
 
     fn bytes_received(&self) {
         if self.phase.load(Ordering::Relaxed) == IDLE {
-            self.phase_since.store(self.now(), Ordering::Relaxed);
+            self.phase_since.store(NEVER, Ordering::Relaxed);
             self.phase.store(HEAD, Ordering::Relaxed);
         }
     }
@@ -133,13 +144,13 @@ impl PhaseTimer {
             (false, _) => {
                 self.write_blocked_since.store(NEVER, Ordering::Relaxed);
                 // A client that still reads a large response is not idle.
-                self.phase_since.store(self.now(), Ordering::Relaxed);
+                self.phase_since.store(NEVER, Ordering::Relaxed);
             }
         }
     }
 }
 
-/// When the timeouts are checked. A connection may exceed them by this interval.
+/// When the timeouts are checked. A connection may exceed them by twice this interval.
 pub fn check_interval(limits: &HttpLimits) -> Interval {
     let shortest = limits.head_timeout.min(limits.idle_timeout).min(limits.write_timeout);
     interval((shortest / 4).max(Duration::from_millis(10)))
@@ -306,10 +317,11 @@ mod tests {
         let mut timer = PhaseTimer::new();
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.bytes_received();
-        let started = timer.phase_since.load(Ordering::Relaxed);
+        let limits = limits_of(Duration::from_secs(50));
+        assert_eq!(timer.overdue(&limits), None);
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.bytes_received();
-        assert_eq!(timer.phase_since.load(Ordering::Relaxed), started);
+        assert_eq!(timer.overdue(&limits), Some(Overdue::Head));
     }
 
     /// Closing a connection waits for the client only if part of its last request may be unread.

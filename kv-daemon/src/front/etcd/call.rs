@@ -17,7 +17,7 @@ use kv_proto::status::{Code, Status};
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The only response of a call needs no memory of its own up to this size. So a client always learns
 /// that a plain write was applied.
-const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
+pub const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// What a message takes in the queues of its connection, besides its bytes.
 const QUEUED_BYTES: usize = 512;
 /// How long a stream waits for memory before it looks again.

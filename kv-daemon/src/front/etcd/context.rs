@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use warp::http::header::AUTHORIZATION;
-use warp::http::{HeaderMap, HeaderValue};
+use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{of_failure, of_reason, several_clusters};
 use super::methods::Method;
@@ -26,6 +26,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A call with `hasleader` ends after this time without a leader, as in etcd.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+
+static TOKEN: HeaderName = HeaderName::from_static("token");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+static HAS_LEADER_JSON: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
 
 /// What all calls of one connection share.
 pub struct Connection {
@@ -71,8 +75,8 @@ impl Context {
             Some(_) => &connection.allowance,
             None => &connection.login_allowance,
         });
-        let authorization = headers.get("token").or(headers.get(AUTHORIZATION)).cloned();
-        let name = if encoding == Encoding::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
+        let authorization = headers.get(&TOKEN).or(headers.get(AUTHORIZATION)).cloned();
+        let name = if encoding == Encoding::Grpc { &HAS_LEADER } else { &HAS_LEADER_JSON };
         let needs_leader = headers.get(name).is_some_and(|it| it == "true");
         let mut context = Context {
             shared,

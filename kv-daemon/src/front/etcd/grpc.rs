@@ -1,6 +1,6 @@
 //! Calls over gRPC: each is a stream of HTTP/2 with messages in frames, and a status in its trailers.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tokio::time::{timeout, timeout_at};
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::call::{Call, Transport};
+use super::call::{Call, FREE_RESPONSE_BYTES_MAX, Transport};
 use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
@@ -140,6 +140,14 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
+        // The only response of a call, if it is short, can wait for the client inside h2.
+        if !self.context.method.is_stream && response.len() <= FREE_RESPONSE_BYTES_MAX {
+            let sent = self
+                .responses
+                .body()
+                .and_then(|it| it.send_data(response, false).map_err(|_| canceled()));
+            return Box::pin(ready(sent));
+        }
         self.responses.send(response, self.context.shared.limits.write_timeout).boxed()
     }
 

@@ -14,7 +14,7 @@ use warp::{Filter, Rejection};
 use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
 use super::routes::{self, Needed, Route};
-use crate::connection::body::{BodyStream, into_bytes};
+use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES};
 use crate::front::access::{Access, Role, audit};
 use kv_client::headers::{EPOCH, REVISION, SERVED_BY};
@@ -30,27 +30,19 @@ pub fn client_filter(
     api: Arc<HttpApi>,
 ) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
-    warp::any()
-        .map(move || Arc::clone(&api))
-        .and(warp::method())
-        .and(warp::path::full())
-        .and(query)
-        .and(warp::header::headers_cloned())
+    warp::method()
         .and(warp::ext::optional::<Caller>())
+        .and(query)
+        .and(warp::path::full())
         .and(warp::body::stream())
-        .then(
-            |api: Arc<HttpApi>,
-             method,
-             path: warp::path::FullPath,
-             query: String,
-             headers,
-             caller,
-             body| async move {
-                let body = TryStreamExt::map_ok(body, into_bytes);
-                let body = std::pin::pin!(body);
+        .and(warp::header::headers_cloned())
+        .then(move |method, caller, query: String, path: warp::path::FullPath, body, headers| {
+            let api = Arc::clone(&api);
+            async move {
+                let body = std::pin::pin!(TryStreamExt::map_ok(body, into_bytes));
                 answer(&api, &method, (path.as_str(), &query), &headers, caller, body).await
-            },
-        )
+            }
+        })
 }
 
 async fn answer<'a>(
@@ -184,8 +176,8 @@ fn reserve_memory(
     method: &Method,
     mut response: Response,
 ) -> Result<Response, Refused> {
-    if response.headers().get(CONTENT_TYPE) == Some(&reply::JSON) {
-        let bytes = response.body().size_hint().lower();
+    let bytes = response.body().size_hint().lower();
+    if SMALL_BODY_BYTES < bytes && response.headers().get(CONTENT_TYPE) == Some(&reply::JSON) {
         let memory = match api.shared.response_budget.reserve(bytes) {
             Ok(memory) => memory,
             Err(_) if matches!(*method, Method::GET | Method::HEAD) => {
@@ -213,7 +205,8 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
 
 /// The headers that every response carries.
 fn add_headers(api: &HttpApi, headers: &mut HeaderMap) {
-    if !headers.contains_key(&REVISION) {
+    // With so few headers this is faster than hashing the name.
+    if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
     if let Some(epoch) = api.shared.node.serving().and_then(|serving| serving.store.map_epoch()) {

@@ -129,8 +129,9 @@ impl Command {
             reader.varint("number of operations")?,
             reader.varint("number of operations")?,
         ];
-        // No memory is reserved, because the numbers may be wrong.
-        let mut command = Command::default();
+        // The numbers may be wrong, so memory is only reserved for the one operation that most have.
+        let mut command =
+            Command { then: Vec::with_capacity(then.min(1) as usize), ..Command::default() };
         for _ in 0..compares {
             command.compares.push(Compare::decode(reader)?);
         }
