@@ -1,5 +1,5 @@
 //! A connection for gRPC, to a node or to etcd, and the headers that both sides of a call use.
-//! `keys` carries out the requests of a [`Client`](crate::Client) on it.
+//! `keys` carries out the requests of a [`Client`] on it.
 
 pub(crate) mod keys;
 mod unvectored;
