@@ -1,5 +1,6 @@
 //! Includes every page of this directory, so that `cargo test -p docs` compiles and runs their Rust
-//! blocks. `kv-daemon/tests/integration/docs.rs` runs their shell blocks, and `tests/pages.rs` checks their links.
+//! blocks. `kv-daemon/tests/integration/docs.rs` runs their shell blocks, and `tests/pages.rs`
+//! checks their links.
 
 #[doc = include_str!("README.md")]
 pub mod reading_order {}

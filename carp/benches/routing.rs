@@ -11,7 +11,7 @@ fn main() {
 }
 
 fn members(count: usize) -> Vec<Member> {
-    let name = |n| MemberId::new(format!("cluster-{n}")).expect("a name");
+    let name = |n| MemberId::new(format!("cluster-{n}")).expect("the name is valid");
     (1..=count).map(|n| Member::new(name(n), Vec::new())).collect()
 }
 
@@ -24,7 +24,7 @@ fn map(count: usize) -> ShardMap {
 const KEYS: usize = 1024;
 
 fn keys() -> [[u8; 12]; KEYS] {
-    let key = |n| format!("user:{n:07}").into_bytes().try_into().expect("12 bytes");
+    let key = |n| format!("user:{n:07}").into_bytes().try_into().expect("a key has 12 bytes");
     std::array::from_fn(key)
 }
 
@@ -50,7 +50,7 @@ fn lookup_by_router(bencher: Bencher<'_, '_>, count: usize) {
 fn lookup_by_draft(bencher: Bencher<'_, '_>, count: usize) {
     let names: Vec<String> = (1..=count).map(|n| format!("cluster-{n}")).collect();
     let members: Vec<(&str, u32)> = names.iter().map(|name| (name.as_str(), 1)).collect();
-    let (draft, keys, mut next) = (ProxyArray::new(&members).expect("valid"), keys(), 0);
+    let (draft, keys, mut next) = (ProxyArray::new(&members).expect("valid members"), keys(), 0);
     bencher.bench_local(|| {
         next = (next + 1) % KEYS;
         draft.owner(black_box(&keys[next])).hash

@@ -9,15 +9,16 @@
 //!  "slot_epochs":{"min":1,"bits":2,"above_min":"(base64: for each slot its epoch minus `min`)"}}
 //! ```
 //!
-//! The epoch of a slot is the number of owners it has had. While every slot has its first owner,
+//! The epoch of a slot is the number of owners it has had. As long as no slot has changed owner,
 //! `slot_epochs` is left out. `above_min` has `bits` bits for each slot, without gaps, the least
-//! significant bit first. If no slot epoch is more than 15 above the smallest, 4 bits are enough:
-//! 8 KiB for 16,384 slots, or 11 KB as base64.
+//! significant bit first. If no slot epoch is more than 15 above the smallest, 4 bits are enough: 8
+//! KiB for 16,384 slots, or 11 KB as base64.
 //!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
-//! version (`carp`) or `scheme` is refused, because it places keys by other rules. Texts are not
-//! trusted: no text can cause a panic, or use time or memory out of proportion to its length. Slot
-//! owners are read, not computed, except when a person creates or edits a map.
+//! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
+//! untrusted: no input can cause a panic, or use time or memory out of proportion to its length.
+//! Slot owners are read from the JSON. They are computed only for a hand-written map that does not
+//! list them.
 
 use std::fmt;
 
@@ -34,7 +35,7 @@ use crate::slots::{SCHEME, Slot, SlotBits};
 /// The value of `carp`: the version of the JSON format.
 pub const VERSION: u32 = 2;
 
-/// The longest text that is read, in bytes. The largest possible shard map is shorter.
+/// The maximum length of the JSON input, in bytes. The largest possible shard map is shorter.
 pub const JSON_BYTES_MAX: usize = 4 << 20;
 
 /// What is wrong with a shard map, or with a text that should be one.
@@ -48,7 +49,7 @@ pub enum ShardMapError {
     /// The text is not JSON, or a field is missing or has the wrong type. The message says which
     /// and where.
     Json(String),
-    /// The text has another format than [`VERSION`].
+    /// The format version is not [`VERSION`].
     Version(u32),
     /// Keys are placed by an unknown scheme.
     Scheme(String),
@@ -108,19 +109,19 @@ pub enum ShardMapError {
     SlotEpochZero(Slot),
     /// The map is older than the one it should replace.
     OlderEpoch {
-        /// The epoch of the present map.
+        /// The epoch of the current map.
         ours: Epoch,
         /// The epoch of the new map.
         theirs: Epoch,
     },
-    /// The map differs from the present one but has the same epoch.
+    /// The map differs from the current map but has the same epoch.
     ConflictingEpoch(Epoch),
-    /// The map is newer than the present one, but this slot has an older epoch, or another owner
-    /// without a newer epoch.
+    /// The map is newer than the current map, but this slot's epoch decreased, or its owner changed
+    /// while its epoch stayed the same.
     InconsistentSlotEpoch(Slot),
-    /// The map has another name, seed or number of slots than the one it should replace.
+    /// The map's name, seed or number of slots differs from that of the map it should replace.
     DifferentMap {
-        /// The name of the present map.
+        /// The name of the current map.
         ours: String,
         /// The name of the new map.
         theirs: String,
@@ -210,7 +211,8 @@ impl fmt::Display for ShardMapError {
 
 impl std::error::Error for ShardMapError {}
 
-/// The fields that are read first, because other formats may have other fields.
+/// The format version and scheme. They are parsed first, because the remaining fields may differ
+/// between versions.
 #[derive(Deserialize)]
 struct Head {
     carp: u32,
@@ -282,8 +284,8 @@ impl ShardMap {
         serde_json::to_string(&json).expect("strings and numbers always become JSON")
     }
 
-    /// Reads what [`ShardMap::to_json`] writes, in this version or any other with the same format
-    /// and scheme.
+    /// Parses the output of [`ShardMap::to_json`], from any release that uses the same format
+    /// version and scheme.
     pub fn from_json(json: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = read(json)?;
         parsed.scheme.ok_or(ShardMapError::Missing("scheme"))?;
@@ -322,7 +324,7 @@ impl ShardMap {
         Ok(map)
     }
 
-    /// Creates a shard map from what a person wrote: `carp`, `name` and `members` are enough, and a
+    /// Creates a shard map from hand-written JSON: `carp`, `name` and `members` are enough, and a
     /// member needs only its `id`. Computes the slot owners (one pseudo-random draw for each slot
     /// and member; see [`crate::slots`]). The default epoch is 1. A text that has slot owners is an
     /// existing map, and is read as by [`ShardMap::from_json`].
@@ -350,10 +352,11 @@ impl ShardMap {
     }
 
     /// Reads a map that should replace this one. A text that has slot owners is read as by
-    /// [`ShardMap::from_json`]. If a person wrote only members, the slot owners are computed with
-    /// the fewest moves. A missing `ttl_s`, `seed` or `slot_bits` keeps its value; a missing epoch
-    /// counts as 1, which is refused if this map has a later one. The caller still has to pass the
-    /// result to [`ShardMap::replace`], which checks whether it may replace this map.
+    /// [`ShardMap::from_json`]. If the text lists only members, the slot owners are computed with
+    /// the fewest moves. A missing `ttl_s`, `seed` or `slot_bits` keeps its current value. A
+    /// missing epoch counts as 1, so the text is refused if this map's epoch is above 1. The caller
+    /// still has to pass the result to [`ShardMap::replace`], which checks whether the result may
+    /// replace this map.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = read(bytes)?;
         if parsed.slot_owners.is_some() {
@@ -375,8 +378,8 @@ impl ShardMap {
         let mut updated = self.clone();
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
         let members = members(parsed.members)?;
-        // The same members at the same epoch mean the current map. Its slot owners are kept,
-        // because rebalancing could change them.
+        // With the same epoch and members, the text describes the current map. Skip rebalancing in
+        // that case, because it could change the slot owners.
         if epoch != self.epoch || members != self.members {
             updated.rebalance(members)?;
         }
@@ -425,7 +428,7 @@ fn read(bytes: &[u8]) -> Result<MapJson, ShardMapError> {
     if JSON_BYTES_MAX < bytes.len() {
         return Err(ShardMapError::TooLong { length: bytes.len() });
     }
-    // The message can quote the text, which may be very long.
+    // Truncate serde's error message: it can quote the input, which may be very long.
     let json = |error: serde_json::Error| {
         ShardMapError::Json(
             error.to_string().chars().filter(|c| !c.is_control()).take(200).collect(),

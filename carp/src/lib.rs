@@ -4,9 +4,10 @@
 //! member, and let the member with the highest hash own the key. Every client that knows the
 //! members finds the same owner, and when a member leaves, only its own keys move. This crate
 //! implements the draft as published ([`draft`]), and a *shard map* that keeps the idea and fixes
-//! its weak points: the hash, the uneven load, and the floating-point arithmetic. Keys are hashed
-//! to 16,384 *slots*; the [`ShardMap`] says which cluster owns which slot. It is computed once,
-//! with exact quotas and the fewest moves, then stored and sent as data.
+//! the draft's weak points: the hash, the uneven load, and the floating-point arithmetic. Keys are
+//! hashed to 16,384 *slots*; the [`ShardMap`] says which cluster owns which slot. The assignment is
+//! computed once, then stored and sent as data. Each cluster gets an exact number of slots (its
+//! *quota*), and a change moves as few slots as possible.
 //!
 //! ```
 //! use carp::{Change, Member, MemberId, Router, ShardMap};
@@ -43,15 +44,15 @@
 //! - [`plan`]: quotas, and the fewest moves that meet them.
 //! - [`shard_map`]: members, slot owners and epoch; always valid.
 //! - [`json`]: reads and writes the map as JSON.
-//! - [`ownership`]: which slots one cluster serves, according to its own log.
+//! - [`ownership`]: which slots one cluster serves, according to that cluster's Raft log.
 //! - [`router`]: the client's copy of the map.
 //! - [`spread`]: measures how evenly keys are spread.
 //! - [`draft`]: CARP v1.0, bit for bit.
 //!
-//! Nothing here touches a file, a socket, a clock or a thread, and nothing knows what a cluster is
-//! made of: a cluster is a name, a weight and some URLs. A copy of the map is only a hint: if it is
-//! outdated, a request takes one more redirect. Whether a cluster serves a slot is decided by the
-//! [`Ownership`] in its own log.
+//! This crate uses no files, sockets, clocks or threads, and knows nothing about a cluster's
+//! internals: a cluster is just a name, a weight and some URLs. A copy of the map is only a hint:
+//! if it is outdated, a request takes one more redirect. Whether a cluster serves a slot is decided
+//! by the [`Ownership`] in that cluster's Raft log.
 
 pub mod draft;
 pub mod json;

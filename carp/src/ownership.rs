@@ -1,15 +1,16 @@
-//! Which slots one cluster serves. The shard map says who owns a slot; whether the owner already
-//! serves it is recorded here, in that cluster's own log.
+//! Tracks which slots (hash buckets of keys) one cluster serves. The shard map names the owner of
+//! each slot. `Ownership`, which each cluster keeps in its own Raft log, records whether the
+//! cluster has started serving the slots it owns.
 //!
 //! A cluster that installs a newer map follows two rules, so that no slot is ever served by two
 //! clusters:
 //!
 //! - It gives up a slot only if the slot holds no keys. A map that would take away slots with keys
-//!   is refused with the number of keys ([`MapRefused::HoldsKeys`]), and the old map stays in
+//!   is refused ([`MapRefused::HoldsKeys`] reports the number of keys), and the old map stays in
 //!   force.
 //! - A slot it gains is *importing*: it is not served until the previous owner reports that it has
-//!   released the slot ([`MapProgress`], [`Ownership::complete_handoffs`]). Until then requests go
-//!   to the previous owner.
+//!   released the slot ([`MapProgress`], [`Ownership::complete_handoffs`]). Until this *handoff*
+//!   completes, requests go to the previous owner.
 //!
 //! ```text
 //!  elsewhere --(a map assigns it to us)--> importing --(the previous owner released it)--> serving
@@ -20,8 +21,9 @@
 //!
 //! A cluster may gain a slot and lose it again without ever serving it: either a newer map took the
 //! slot away during the import, or this cluster missed the map that assigned the slot to it. The
-//! previous owner may then still serve the slot. Until that owner has released it, this cluster
-//! reports an epoch before the one in which it lost the slot ([`MapProgress::released_up_to`]).
+//! previous owner may then still serve the slot. Until that owner has released the slot, this
+//! cluster keeps its [`MapProgress::released_up_to`] below the epoch (map version) in which it lost
+//! the slot, so that the next owner keeps waiting.
 //!
 //! All of this is deterministic: replicas that apply the same commands have the same ownership.
 //! Slots cannot move together with their keys yet; that will need more slot states.
@@ -36,11 +38,11 @@ use crate::router::Moved;
 use crate::shard_map::{Epoch, Member, MemberId, ShardMap};
 use crate::slots::Slot;
 
-/// The longest JSON of an [`Ownership`] that is read, in bytes: a shard map with every quote
-/// escaped, and the slots of all handoffs.
+/// The maximum length of an [`Ownership`] as JSON, in bytes. It leaves room for a shard map with
+/// every quote escaped, and the slots of all handoffs.
 pub const OWNERSHIP_BYTES_MAX: usize = 8 << 20;
 
-/// What one cluster serves of a shard map. Rules:
+/// The slots of a shard map that one cluster serves. Invariants:
 ///
 /// - the cluster is a member of the map;
 /// - a slot is imported by at most one handoff, and only if the map assigns it to this cluster.
@@ -71,8 +73,7 @@ struct Handoff {
     slots: Vec<Slot>,
 }
 
-/// Another cluster: another member of the map, or a previous owner of slots that was removed from
-/// it.
+/// A cluster other than this one: a member of the map, or a former member that used to own slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoteCluster {
     /// Its stable name.
@@ -90,10 +91,11 @@ enum StoredState {
     Importing(u16),
 }
 
-/// What a cluster reports to the others about its shard map. A report stays true for ever.
+/// A cluster's report to the other clusters about its shard map. Both epochs only grow, so an old
+/// report is still safe to act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapProgress {
-    /// The epoch of the map in force there.
+    /// The epoch of the map in force in the reporting cluster.
     pub epoch: Epoch,
     /// All slots that the cluster lost up to this epoch are released: neither the cluster nor any
     /// earlier owner serves them any more.
@@ -130,7 +132,7 @@ pub enum MapRefused {
     Invalid(ShardMapError),
     /// The cluster is not a member of the map.
     NotAMember(MemberId),
-    /// The cluster has another name in its log.
+    /// The cluster name in the request differs from the name in the cluster's log.
     OtherName {
         /// The name in its log.
         ours: MemberId,
@@ -171,9 +173,10 @@ impl fmt::Display for MapRefused {
 impl std::error::Error for MapRefused {}
 
 impl Ownership {
-    /// What `cluster` serves once it installs `map` in place of `current`; `Ok(None)` if `map` is
-    /// already in force. Without a `current` map the cluster serves every slot. `count_keys` counts
-    /// the keys in the slots whose flag is set in its argument; it is called at most once.
+    /// Returns the ownership of `cluster` after it installs `map` in place of `current`; `Ok(None)`
+    /// if `map` is already in force. Without a `current` map the cluster serves every slot.
+    /// `count_keys` receives one flag per slot and returns the number of keys in the flagged slots;
+    /// it is called at most once.
     ///
     /// # Errors
     /// Why the map is refused.
@@ -227,7 +230,7 @@ impl Ownership {
         self.handoffs.iter().any(|handoff| self.is_released(handoff, reports))
     }
 
-    /// What this cluster reports to the others.
+    /// This cluster's progress report for the other clusters.
     pub fn progress(&self) -> MapProgress {
         let epoch = self.map.epoch();
         let first_reassigned =
@@ -278,8 +281,8 @@ impl Ownership {
         self.slots.iter().filter(|slot| matches!(slot, StoredState::Importing(_))).count()
     }
 
-    /// The redirect for a client that asks this cluster for a key of another one; `None` if the map
-    /// assigns the key to this cluster.
+    /// The redirect for a client that asks this cluster for a key that another cluster owns; `None`
+    /// if the map assigns the key to this cluster.
     pub fn redirect(&self, key: &[u8]) -> Option<Moved> {
         let route = self.map.route(key);
         (route.member.id != self.cluster).then(|| Moved {
@@ -335,11 +338,11 @@ impl Ownership {
         let mut seen = vec![false; map.slots().count()];
         for (index, handoff) in handoffs.iter().enumerate() {
             let is_past = |epoch: Epoch| 0 < epoch.0 && epoch <= map.epoch();
-            let epochs_fit =
+            let epochs_are_valid =
                 is_past(handoff.assigned_at) && handoff.reassigned_at.is_none_or(is_past);
             let is_import = handoff.reassigned_at.is_none();
             let index_fits = !is_import || index <= usize::from(u16::MAX);
-            if !epochs_fit || !index_fits || handoff.slots.is_empty() == is_import {
+            if !epochs_are_valid || !index_fits || handoff.slots.is_empty() == is_import {
                 return Err(format!(
                     "the handoff of {} slots at epoch {} is invalid",
                     handoff.slots.len(),
@@ -392,8 +395,8 @@ fn slot_states(cluster: &MemberId, map: &ShardMap, handoffs: &[Handoff]) -> Vec<
     let mut states: Vec<StoredState> = map.slots().all().map(by_map).collect();
     let importing = handoffs.iter().enumerate().filter(|(_, it)| it.reassigned_at.is_none());
     for (index, handoff) in importing {
-        // `Transition` puts new handoffs first, at most one for each slot. The old ones after them
-        // import nothing. `from_json` checks the index.
+        // The index fits: `Transition` puts new handoffs first, at most one per slot, and the old
+        // handoffs after them import nothing. For parsed input, `from_json` checks the index.
         let index = u16::try_from(index).expect("every import is among the first 2^16 handoffs");
         for slot in &handoff.slots {
             states[usize::from(slot.0)] = StoredState::Importing(index);
@@ -409,7 +412,7 @@ struct OwnershipText {
     handoffs: Vec<Handoff>,
 }
 
-/// The difference that a newer map makes for a cluster.
+/// The effect of installing a newer map on one cluster.
 struct Transition {
     /// For each slot, whether the cluster would lose the keys in it.
     lost: Vec<bool>,
@@ -439,8 +442,8 @@ impl Transition {
                 }
             };
         let epoch = map.epoch();
-        // If a slot went to another cluster, that can have happened in any map after our current
-        // one, because we may have missed some.
+        // We may have missed some maps, so a slot that now belongs to another cluster may have been
+        // reassigned as early as the epoch after our current one.
         let earliest_reassignment = Epoch(current.map_or(0, |current| current.map.epoch().0) + 1);
         for slot in map.slots().all() {
             let at = usize::from(slot.0);
@@ -454,7 +457,8 @@ impl Transition {
             let state = current.map_or(StoredState::Elsewhere, |current| current.slots[at]);
             lost[at] = match current {
                 // Without a map a cluster serves every slot and may hold keys in any of them. It
-                // keeps only slots whose first owner it is: any other slot must be imported.
+                // keeps a slot only if it is the slot's first owner: any other slot must be
+                // imported.
                 None => !(is_ours && changed_once),
                 // Even if we missed maps, nobody else can have served a slot that we did not
                 // release.
@@ -480,7 +484,7 @@ impl Transition {
                     let owner = current.map.owner(slot);
                     add_incoming(epoch, None, owner.map(|it| (&it.id, &it.urls[..])), slot);
                 }
-                // The slot was never ours.
+                // The slot is not ours, and cannot have been ours in a map that we missed.
                 (StoredState::Elsewhere, _)
                     if !is_ours && slot_epoch <= old_slot_epoch.saturating_add(1) => {}
                 // We missed maps: the previous owner can be anyone.

@@ -2,10 +2,12 @@
 //!
 //! 1. The quota of a member is its share of the slots by weight, rounded down. The slots that are
 //!    left go one by one to the members with the largest remainders.
-//! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`]).
-//! 3. Each free slot goes to the best-ranked member below its quota.
+//! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`], a
+//!    pseudo-random number derived from the member and the slot).
+//! 3. Each free slot goes to the member with the lowest cost / weight among those below their
+//!    quota.
 //!
-//! So only the slots above a quota move.
+//! So a slot moves only if its owner has more slots than its quota.
 //!
 //! The new owners are stored and sent with the map. Nobody has to compute them again.
 
@@ -48,7 +50,7 @@ pub enum PlanError {
     },
     /// A member is invalid.
     InvalidMember(crate::shard_map::MemberError),
-    /// More than [`crate::shard_map::MEMBERS_MAX`].
+    /// The map would have more than [`crate::shard_map::MEMBERS_MAX`] members.
     TooManyMembers,
     /// The plan was made for a map with another name.
     OtherMap {
@@ -64,7 +66,8 @@ pub enum PlanError {
         /// The epoch of the map.
         now: Epoch,
     },
-    /// The epoch of the map, or of a slot that would move, is the largest number there is.
+    /// The epoch of the map, or of a slot that would move, is at its maximum and cannot be
+    /// incremented.
     EpochsExhausted,
 }
 
@@ -113,7 +116,7 @@ pub struct Move {
     pub slots: Vec<Slot>,
 }
 
-/// A planned change: what [`ShardMap::apply_plan`](crate::ShardMap::apply_plan) takes.
+/// A planned change, to be passed to [`ShardMap::apply_plan`](crate::ShardMap::apply_plan).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The name of the map that the plan was made for.
@@ -149,7 +152,7 @@ impl Plan {
 pub struct MemberComparison {
     /// Its name.
     pub id: MemberId,
-    /// Its weight after the change; for a removed member, the one it had.
+    /// Its weight after the change; for a removed member, its last weight.
     pub weight: u32,
     /// `active`, `draining` or `removed`.
     pub state: &'static str,
@@ -178,15 +181,15 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
     members.chain(removed.map(|member| (member, "removed"))).map(comparison).collect()
 }
 
-/// The number of slots each member should own. `held` has the number each owns now. The quotas
-/// add up to the number of slots, or are all 0 if no contender has weight.
+/// The number of slots each member should own. `held` lists how many slots each member owns now.
+/// The quotas add up to the number of slots, or are all 0 if no contender has weight.
 pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> Vec<usize> {
     assert_eq!(contenders.len(), held.len(), "one number of held slots for each contender");
     let total: u64 = contenders.iter().map(|one| u64::from(one.weight)).sum();
     if total == 0 {
         return vec![0; contenders.len()];
     }
-    // At most 2^16 slots times a weight of 2^25.
+    // Cannot overflow: at most 2^16 slots times a weight of at most 2^25.
     let slots_times_weight = |weight: u32| slots.count() as u64 * u64::from(weight);
     let mut quotas: Vec<usize> =
         contenders.iter().map(|one| (slots_times_weight(one.weight) / total) as usize).collect();
@@ -199,8 +202,8 @@ pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> 
         let is_above_quota = quotas[at] < held[at];
         (std::cmp::Reverse(remainder), !is_above_quota, contenders[at].id)
     });
-    // There are fewer remaining slots than non-zero remainders, so no contender without weight gets
-    // one.
+    // There are fewer remaining slots than non-zero remainders, so a contender of weight 0 never
+    // gets a slot.
     for at in order.into_iter().take(remaining) {
         quotas[at] += 1;
     }
@@ -208,11 +211,11 @@ pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> 
 }
 
 /// The new owner of each slot, as an index into `contenders`; `None` if no contender has weight.
-/// `owners` has the present owners, `None` for a free slot.
+/// `owners` lists the current owners, `None` for a free slot.
 ///
-/// Cost: one logarithm for each slot of a member above its quota, and one draw for each pair of a
-/// free slot and a member below its quota. A new map of 16,384 slots and 64 members takes about a
-/// million draws.
+/// Running time: one logarithm for each slot of a member above its quota, and one hash
+/// (`slots::draw`) for each pair of a free slot and a member below its quota. A new map of 16,384
+/// slots and 64 members takes about a million hashes.
 pub fn assign(
     slots: SlotBits,
     owners: &[Option<u16>],

@@ -1,14 +1,14 @@
 //! The client's copy of the shard map, corrected by redirects.
 //!
-//! A client sends each request to the owner that its copy names, together with the epoch of the
-//! copy. A cluster that does not own the slot answers with a redirect ([`Moved`]). The router then
-//! changes that one slot, but only if the redirect is newer than what it knows, so two clusters
-//! with outdated maps that point at each other cannot send a client in circles. Safety does not
-//! depend on any of this: the owner checks each request itself, and an outdated copy costs one
-//! redirect.
+//! A client sends each request to the owner that its copy names, together with the epoch (version)
+//! of the copy. A cluster that does not own the slot answers with a redirect ([`Moved`]). The
+//! router then changes that one slot, but only if the redirect has a higher slot epoch than the
+//! router has recorded. So two clusters with outdated maps that point at each other cannot send a
+//! client in circles. Safety does not depend on any of this: the owner checks each request itself,
+//! and an outdated copy costs one redirect.
 //!
 //! The router uses no clock and no socket. The caller fetches the map; [`Router::needs_refresh`]
-//! returns whether an answer has shown that there is a newer one.
+//! returns whether an answer has shown that a newer map exists.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ use crate::json::ShardMapError;
 use crate::shard_map::{Epoch, MEMBERS_MAX, MemberId, ShardMap, URLS_MAX, is_url};
 use crate::slots::Slot;
 
-/// The longest redirect that is read, in bytes.
+/// The maximum length of a redirect as JSON, in bytes.
 pub const MOVED_BYTES_MAX: usize = 8 << 10;
 
 /// A redirect: a cluster that does not own a slot names the owner.
@@ -54,8 +54,8 @@ impl Moved {
             return None;
         }
         let Text { slot, owner, slot_epoch, epoch, urls } = serde_json::from_slice(text).ok()?;
-        let urls_fit = urls.len() <= URLS_MAX && urls.iter().all(|url| is_url(url));
-        let owner = MemberId::new(owner).filter(|_| urls_fit)?;
+        let urls_are_valid = urls.len() <= URLS_MAX && urls.iter().all(|url| is_url(url));
+        let owner = MemberId::new(owner).filter(|_| urls_are_valid)?;
         Some(Moved { slot, owner, slot_epoch, epoch, urls })
     }
 
@@ -90,7 +90,7 @@ pub struct Router {
     /// For each slot the index of its owner in `owners`.
     slot_owners: Vec<u16>,
     slot_epochs: Vec<u32>,
-    /// The largest epoch that an answer has named.
+    /// The largest map epoch seen in a server's answer.
     newest_epoch: Epoch,
 }
 
@@ -146,7 +146,7 @@ impl Router {
         true
     }
 
-    /// Records the epoch that an answer names.
+    /// Records the map epoch from a server's answer.
     pub fn on_epoch(&mut self, epoch: Epoch) {
         self.newest_epoch = self.newest_epoch.max(epoch);
     }
@@ -167,10 +167,10 @@ impl Router {
         format!("\"{}\"", self.map.epoch)
     }
 
-    /// Replaces the copy by one that was fetched, except for slots where a redirect was newer.
-    /// Returns false if both copies are the same. An error leaves the copy as it is. In any case
-    /// resets the largest epoch seen in answers, so that clients do not keep asking for a map that
-    /// no cluster has.
+    /// Replaces the copy with a freshly fetched map, but keeps redirects that are newer than that
+    /// map. Returns false if both copies are the same. An error leaves the copy as it is. Every
+    /// call resets the largest epoch seen in answers, so that clients do not keep asking for a map
+    /// that no cluster has.
     pub fn update(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         self.newest_epoch = self.map.epoch;
         if !self.map.replace(newer)? {
@@ -201,9 +201,9 @@ impl Router {
         &self.map
     }
 
-    /// The index of an owner, which is added if it is new. The map's own members keep the URLs
-    /// listed in the map; other owners get the URLs of the latest redirect. `None` if there are too
-    /// many owners: then only a newer copy helps.
+    /// Returns the index of cluster `id` in `owners`, adding the cluster if it is new. The map's
+    /// own members keep the URLs listed in the map; other owners get the URLs of the latest
+    /// redirect. `None` if there are too many owners: the caller must then fetch a newer map.
     fn owner_index(&mut self, id: &MemberId, urls: &[String]) -> Option<u16> {
         let known = self.owners.iter().position(|owner| owner.id == *id);
         let index = match known {
@@ -218,7 +218,7 @@ impl Router {
         if is_not_a_member || self.owners[index].urls.is_empty() {
             self.owners[index].urls = urls.to_vec();
         }
-        // There are at most 2048 owners.
+        // The cast is safe: there are at most 2048 owners.
         Some(index as u16)
     }
 }

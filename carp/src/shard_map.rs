@@ -1,9 +1,11 @@
-//! The shard map: its members, the owner of each slot, and the epoch that orders its versions.
+//! The shard map: its members (clusters), the owner of each slot (a hash bucket of keys), and the
+//! epoch that orders its versions.
 //!
 //! A [`ShardMap`] is always valid: its members have different names, at least one is active, and
-//! each slot has an owner among them. It is changed by plans only, and each change increments the
-//! epoch. A copy of the map is a hint: each cluster decides for itself which slots it serves
-//! ([`crate::ownership`]). [`crate::json`] reads and writes the map as JSON.
+//! each slot has an owner among them. A change is first planned (`plan`) and then applied
+//! (`apply_plan`), which increments the epoch. A copy of the map is a hint: each cluster decides
+//! for itself which slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the
+//! map as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +16,8 @@ use crate::json::ShardMapError;
 use crate::plan::{Change, Move, Plan, PlanError, assign};
 use crate::slots::{Contender, Slot, SlotBits, WEIGHT_MAX};
 
-/// The maximum number of members. It bounds the work for a new map: one draw for each slot and
-/// member.
+/// The maximum number of members. It bounds the work for a new map: one hash for each pair of slot
+/// and member.
 pub const MEMBERS_MAX: usize = 1024;
 
 /// The longest name of a member or a shard map, in bytes.
@@ -61,7 +63,7 @@ impl From<MemberId> for String {
 }
 
 impl MemberId {
-    /// `None` if the name is empty, too long or has other characters.
+    /// `None` if the name is empty, too long or has invalid characters.
     pub fn new(name: impl Into<String>) -> Option<MemberId> {
         let name = name.into();
         is_name(&name).then_some(MemberId(name))
@@ -121,7 +123,7 @@ impl Member {
         Member { id, weight: 1, urls, state: MemberState::Active }
     }
 
-    /// The weight by which it gets slots: 0 while it is draining.
+    /// The weight used to assign slots: `weight`, or 0 while the member is draining.
     pub fn effective_weight(&self) -> u32 {
         match self.state {
             MemberState::Active => self.weight,
@@ -132,7 +134,7 @@ impl Member {
     /// Checks the weight and the URLs.
     ///
     /// # Errors
-    /// Why no shard map can have this member.
+    /// The weight is out of range, or the URLs are invalid.
     pub fn validate(&self) -> Result<(), MemberError> {
         let id = &self.id;
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
@@ -319,14 +321,15 @@ impl ShardMap {
     #[inline]
     pub fn route(&self, key: &[u8]) -> Route<'_> {
         let slot = self.slot(key);
-        // Each slot has an owner and an epoch.
+        // Indexing cannot panic: each slot has an owner and an epoch.
         let at = usize::from(slot.0);
         let member = &self.members[usize::from(self.slot_owners[at])];
         Route { slot, member, slot_epoch: self.slot_epochs[at], epoch: self.epoch }
     }
 
-    /// The first `count` members in the ranking for a slot, best first. The owner is usually, but
-    /// not always, the first: quotas take precedence over the ranking.
+    /// The first `count` members in the rendezvous-hashing order for a slot, best first. The owner
+    /// is usually, but not always, the first: giving each member its exact share of the slots takes
+    /// precedence.
     pub fn rank(&self, slot: Slot, count: usize) -> Vec<&Member> {
         let order = crate::slots::rank(slot, &contenders(&self.members));
         order.into_iter().take(count).map(|at| &self.members[at]).collect()
@@ -364,8 +367,8 @@ impl ShardMap {
         })
     }
 
-    /// Makes a planned change, which increments the epoch. The plan has to be made for the current
-    /// epoch of this map.
+    /// Applies a plan and increments the epoch. The plan must have been made for the current epoch
+    /// of this map.
     pub fn apply_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
         if plan.map_name != self.name {
             let (planned, ours) = (plan.map_name.clone(), self.name.clone());
@@ -409,8 +412,8 @@ impl ShardMap {
         Ok(())
     }
 
-    /// The slots that have another owner in the other map, in ascending order. Empty if the maps
-    /// have different numbers of slots, because then their slots cannot be compared.
+    /// The slots that have a different owner in `other`, in ascending order. Empty if the maps have
+    /// different numbers of slots, because then their slots cannot be compared.
     pub fn diff<'a>(&'a self, other: &'a ShardMap) -> Vec<SlotChange<'a>> {
         if self.slots != other.slots {
             return Vec::new();
@@ -422,8 +425,8 @@ impl ShardMap {
         owners.collect()
     }
 
-    /// Replaces this map by a newer one. Returns false if both are the same. If the other map is
-    /// older, has another name or contradicts this one, returns an error and changes nothing.
+    /// Replaces this map by a newer one. Returns false if both are the same. If `newer` is in fact
+    /// older, has a different name or contradicts this map, returns an error and changes nothing.
     pub fn replace(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         let is_comparable =
             newer.name == self.name && newer.slots == self.slots && newer.seed == self.seed;
@@ -458,7 +461,7 @@ impl ShardMap {
         Ok(true)
     }
 
-    /// Checks the rules of a shard map.
+    /// Checks the rules listed in the documentation of `ShardMap`.
     pub(crate) fn check(&self) -> Result<(), ShardMapError> {
         if !is_name(&self.name) {
             return Err(ShardMapError::Name(excerpt(&self.name)));
@@ -503,13 +506,13 @@ impl ShardMap {
                 member.state = MemberState::Active;
             }
             Change::Remove(id) => {
-                let gone = index(&id)?;
-                let slots = self.slot_counts()[gone];
+                let removed_at = index(&id)?;
+                let slots = self.slot_counts()[removed_at];
                 if 0 < slots {
                     return Err(PlanError::StillOwns { id, slots });
                 }
-                members.remove(gone);
-                for owner in owners.iter_mut().filter(|owner| gone < usize::from(**owner)) {
+                members.remove(removed_at);
+                for owner in owners.iter_mut().filter(|owner| removed_at < usize::from(**owner)) {
                     *owner -= 1;
                 }
             }
@@ -545,7 +548,8 @@ fn check_members(members: &[Member]) -> Result<(), ShardMapError> {
     Ok(())
 }
 
-/// Names can be used in a text table, in a header and in a path without escaping.
+/// Whether `name` is a valid name. The allowed characters need no escaping in a text table, an HTTP
+/// header or a path.
 fn is_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(fits)
@@ -556,7 +560,7 @@ pub(crate) fn is_url(url: &str) -> bool {
     (1..=URL_BYTES_MAX).contains(&url.len()) && url.bytes().all(fits)
 }
 
-/// The beginning of a text from outside, escaped for an error message.
+/// The first 40 characters of untrusted text, escaped for an error message.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(40).flat_map(char::escape_default).collect()
 }

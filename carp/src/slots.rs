@@ -1,10 +1,10 @@
 //! The slot of a key, and how the members rank for a slot. Hashes and integer logarithms only.
 //!
 //! A key is hashed to one of 2^bits slots. For each slot every member has a pseudo-random *draw*,
-//! made from the hashes of both; the weighted draws rank the members for the slot (weighted
-//! rendezvous hashing, CARP's idea). There is no floating point here, so every language and every
-//! machine computes the same ranking. Who owns a slot is decided in [`crate::plan`]: the ranking
-//! alone would load the members unevenly.
+//! made from the hashes of the slot and the member; the weighted draws rank the members for the
+//! slot (weighted rendezvous hashing, CARP's idea). There is no floating point here, so every
+//! language and every machine computes the same ranking. The owner of a slot is chosen in
+//! [`crate::plan`], because the ranking alone would load the members unevenly.
 //!
 //! XXH64 is fast and mixes well, but it uses no secret: whoever can choose keys can put all of them
 //! into one slot. Each shard map names its scheme, so a later scheme can use a hash with a secret.
@@ -15,8 +15,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-/// The name of the rules in this file and of the quotas in [`crate::plan`], as each shard map
-/// carries it. A reader that does not know the scheme must not route by the map.
+/// Identifies the placement algorithm: the hashing in this file and the quotas in [`crate::plan`].
+/// Each shard map stores this name. A reader that does not know the scheme must not route by the
+/// map.
 pub const SCHEME: &str = "xxh64-log-quota-1";
 
 /// The largest weight of a member. A logarithm times this weight still fits into 64 bits.
@@ -43,7 +44,8 @@ impl fmt::Display for Slot {
 pub struct SlotBits(u8);
 
 impl SlotBits {
-    /// 2^14 = 16,384 slots: 64 members own 256 slots each, and each slot holds 0.6 MB of 10 GB.
+    /// 2^14 = 16,384 slots. With 64 members, each owns 256 slots; with 10 GB of data, each slot
+    /// holds about 0.6 MB.
     pub const DEFAULT: SlotBits = SlotBits(14);
 
     /// `None` unless 1 <= `bits` <= 16.
@@ -97,7 +99,8 @@ impl SlotBits {
 /// ```
 #[inline]
 pub fn hashed_part(key: &[u8]) -> &[u8] {
-    // Nearly all keys have no brace. A fold looks at every byte, but the compiler vectorizes it.
+    // Fast path, since few keys contain a brace. Unlike `any`, `fold` never stops early, which lets
+    // the compiler vectorize it.
     if !key.iter().fold(false, |found, byte| found | (*byte == b'{')) {
         return key;
     }
@@ -147,8 +150,9 @@ pub fn neg_log2(draw: u64) -> u64 {
     (64 << FRACTION_BITS) - (u64::from(exponent) << FRACTION_BITS | fraction)
 }
 
-/// A lower bound of [`neg_log2`], at most 0.0863 below it. It is fast, because it approximates the
-/// logarithm of the mantissa by a straight line, and subtracts the largest error of that line.
+/// A lower bound of [`neg_log2`], at most 0.0863 below it. This function is fast, because it
+/// approximates the logarithm of the mantissa by a straight line, and subtracts the largest error
+/// of that line.
 fn neg_log2_lower_bound(draw: u64) -> u64 {
     // max(log2(x) - (x - 1)) for 1 <= x <= 2 is 0.08607.
     const LINE_ERROR_MAX: u64 = (863 << FRACTION_BITS) / 10_000;
@@ -176,8 +180,8 @@ impl<'a> Contender<'a> {
         Contender { id, hash: member_hash(id), weight }
     }
 
-    /// The logarithm of this member's draw for `slot`, before its weight is applied. The lowest
-    /// wins.
+    /// The negative logarithm of this member's draw for `slot`. The member with the lowest cost /
+    /// weight ranks first.
     pub fn cost(&self, slot: Slot) -> u64 {
         neg_log2(draw(slot, self.hash))
     }
@@ -190,8 +194,9 @@ pub fn compare(a: (&Contender<'_>, u64), b: (&Contender<'_>, u64)) -> Ordering {
     left.cmp(&right).then_with(|| a.0.id.cmp(b.0.id))
 }
 
-/// The first contender of [`rank`] among those at the indexes `candidates`; `None` if there are no
-/// candidates. Faster than `rank`: it computes the logarithm only of candidates that can still win.
+/// The best contender among `candidates` (indexes into `contenders`), in the order of [`rank`];
+/// `None` if there are no candidates. Faster than `rank`: it computes the logarithm only of
+/// candidates that can still win.
 pub fn best(
     slot: Slot,
     contenders: &[Contender<'_>],
@@ -287,12 +292,12 @@ mod tests {
 
     #[test]
     fn the_lower_bound_is_never_above_the_logarithm_and_never_far_below() {
-        let farthest = (863 << 32) / 10_000 + 64;
+        let max_gap = (863 << 32) / 10_000 + 64;
         let mut x = 1u64;
         for step in 0..200_000u64 {
             x = mix64(x ^ step) >> (step % 64);
             let (bound, exact) = (neg_log2_lower_bound(x), neg_log2(x));
-            assert!(bound <= exact && exact - bound <= farthest, "{x}: {bound}, {exact}");
+            assert!(bound <= exact && exact - bound <= max_gap, "{x}: {bound}, {exact}");
         }
         for x in [0, 1, 2, 3, u64::MAX - 1, u64::MAX, 1 << 63, (1 << 63) - 1] {
             assert!(neg_log2_lower_bound(x) <= neg_log2(x), "{x}");

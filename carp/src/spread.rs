@@ -1,8 +1,8 @@
 //! Measures how evenly keys are spread over clusters: how far the counts are from those expected by
 //! weight, and how probable a spread this uneven would be if keys were placed at random. Also
-//! generates the families of test keys.
+//! generates test keys in several typical styles (`KeyFamily`).
 //!
-//! For tests, reports and charts. Routing does not use it, so floating point is fine here.
+//! For tests, reports and charts. Routing does not use this module, so floating point is fine here.
 
 /// How the number of keys of each member compares with the number expected from its weight.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -15,8 +15,8 @@ pub struct Spread {
     pub cv: f64,
     /// Pearson's chi-square statistic against the expected counts.
     pub chi2: f64,
-    /// The probability of a chi-square at least this large if keys are placed at random by weight,
-    /// 0 to 1.
+    /// The p-value: the probability of a chi-square at least this large if keys are placed at
+    /// random in proportion to the weights.
     pub p: f64,
 }
 
@@ -171,10 +171,11 @@ pub fn splitmix64(number: u64) -> u64 {
     x ^ x >> 31
 }
 
-/// The regularized upper incomplete gamma function Q(a, x) for 0 < a, 0 < x. Below a + 1 it uses
-/// the series, above it the continued fraction (Lentz): each where it converges quickly.
+/// The regularized upper incomplete gamma function Q(a, x) for 0 < a, 0 < x. Uses the series for x
+/// < a + 1 and the continued fraction (Lentz's method) otherwise, because each converges quickly in
+/// that range.
 fn upper_gamma(a: f64, x: f64) -> f64 {
-    // Enough for a up to a few thousand; both loops usually end much earlier.
+    // Enough for values of `a` up to a few thousand; both loops usually end much earlier.
     const STEPS_MAX: u32 = 10_000;
     let scale = (a * x.ln() - x - ln_gamma(a)).exp();
     if x < a + 1.0 {
@@ -244,8 +245,8 @@ mod tests {
             let ours = chi2_tail(chi2, degrees);
             assert!((ours / p - 1.0).abs() < 2e-3, "{degrees} {chi2}: {ours}, not {p}");
         }
-        // For two degrees of freedom there is a closed form. The values lie on both sides of where
-        // the method changes.
+        // For two degrees of freedom there is a closed form. The values lie on both sides of chi2 =
+        // 4, where `upper_gamma` switches from the series to the continued fraction.
         for chi2 in [0.01f64, 1.0, 3.9, 4.1, 20.0, 200.0] {
             assert!((chi2_tail(chi2, 2) / (-chi2 / 2.0).exp() - 1.0).abs() < 1e-11, "{chi2}");
         }

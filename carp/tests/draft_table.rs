@@ -1,5 +1,5 @@
-//! The membership table of the draft as text: it is the same after writing and reading, and errors
-//! name the line and the field.
+//! Tests the text format of the CARP draft's membership table: a table survives a round trip, and
+//! errors name the line and the field.
 
 use carp::draft::table::TEXT_BYTES_MAX;
 use carp::draft::{DraftError, MembershipTable, TableError, TableMember};
@@ -13,20 +13,20 @@ fn parse(text: &str) -> Result<MembershipTable, TableError> {
     MembershipTable::parse(text.as_bytes())
 }
 
-fn good() -> MembershipTable {
+fn valid_table() -> MembershipTable {
     parse(&format!("{HEAD}{MEMBER}")).unwrap()
 }
 
-/// The error of the valid text in which `from` is replaced by `to`.
+/// Replaces `from` with `to` in a valid table, and returns the resulting parse error.
 fn error(from: &str, to: &str) -> TableError {
     let text = format!("{HEAD}{MEMBER}");
     assert!(text.contains(from), "{from}");
-    parse(&text.replacen(from, to, 1)).expect_err("the change is an error")
+    parse(&text.replacen(from, to, 1)).expect_err("the changed table is invalid")
 }
 
 #[test]
 fn bare_line_feeds_are_read_too() {
-    assert_eq!(parse(&format!("{HEAD}{MEMBER}").replace('\r', "")), Ok(good()));
+    assert_eq!(parse(&format!("{HEAD}{MEMBER}").replace('\r', "")), Ok(valid_table()));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn texts_that_could_not_be_read_again_are_not_written() {
         ("load factor", |table| table.members[0].load_factor = 0),
     ];
     for (field, change) in cases {
-        let mut table = good();
+        let mut table = valid_table();
         change(&mut table);
         assert_eq!(table.to_text(), Err(TableError::Unwritable(field)));
     }

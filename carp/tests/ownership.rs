@@ -1,5 +1,5 @@
-//! What clusters serve when shard maps reach them late, out of order or not at all: no slot is ever
-//! served by two clusters, and every slot is served again in the end.
+//! Tests which slots clusters serve when shard maps reach them late, out of order or not at all: no
+//! slot is ever served by two clusters, and every slot is served again in the end.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ fn install(
 }
 
 fn installed(current: Option<&Ownership>, me: &str, map: &ShardMap) -> Ownership {
-    install(current, me, map).unwrap().expect("another map")
+    install(current, me, map).unwrap().expect("the map differs from the one in force")
 }
 
 /// Reports of clusters that have released everything up to their epoch.
@@ -57,7 +57,7 @@ fn the_first_owners_of_a_map_serve_at_once() {
         let serve = |own: &Ownership| own.slot_state(slot) == SlotState::Serving;
         assert!(serve(&a) != serve(&b));
     }
-    assert_eq!(install(Some(&a), "a", &map), Ok(None), "already in force");
+    assert_eq!(install(Some(&a), "a", &map), Ok(None), "the map is already in force");
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn a_slot_is_served_once_its_previous_owner_has_released_it() {
     assert_eq!(a.slots_importing(), 0);
 }
 
-/// b cannot release what it never served: until a has released the slot, b's report must not be
-/// enough for c.
+/// Slots are assigned to `a`, then `b`, then `c`, but `b` never serves them. Until `a` has released
+/// them, the report of `b` must not let `c` start serving them.
 #[test]
 fn a_slot_that_was_never_served_is_not_released() {
     let first = map(&["a", "b"]);
@@ -207,7 +207,8 @@ fn an_ownership_is_the_same_after_json() {
     }
 }
 
-/// The text may come from a damaged snapshot. It can list more handoffs than a cluster ever has.
+/// Parsing fails, and does not panic, if the index of an importing handoff does not fit in a `u16`.
+/// Such a text could come from a damaged snapshot.
 #[test]
 fn an_import_after_too_many_handoffs_is_an_error() {
     let first = map(&["a", "b"]);
@@ -222,14 +223,14 @@ fn an_import_after_too_many_handoffs_is_an_error() {
     with_handoffs(65_536).unwrap_err();
 }
 
-/// What can happen to clusters that share a map.
+/// One step of the property test. Clusters are identified by their index in `NAMES`.
 #[derive(Clone, Debug)]
 enum Event {
     /// A change creates the next map: kind of change, member, weight.
     Plan(usize, usize, u32),
     /// A map reaches a cluster: the newest one, or one that is this many epochs older.
     Deliver(usize, usize),
-    /// A cluster completes handoffs by the reports it has.
+    /// A cluster completes the handoffs that its collected reports allow.
     CompleteHandoffs(usize),
     /// A cluster asks another for its report.
     Ask(usize, usize),
@@ -257,7 +258,7 @@ struct Cluster {
     own: Option<Ownership>,
     /// Slots that hold a key.
     keys: Vec<u16>,
-    /// The latest reports of the others.
+    /// The latest progress report from each of the other clusters.
     reports: BTreeMap<MemberId, MapProgress>,
 }
 
@@ -322,8 +323,8 @@ proptest! {
                 Event::CompleteHandoffs(who) => {
                     let Cluster { own, reports, .. } = &mut clusters[who];
                     if let Some(own) = own {
-                        let would = own.can_complete_handoffs(reports);
-                        prop_assert_eq!(would, own.complete_handoffs(reports));
+                        let can_complete = own.can_complete_handoffs(reports);
+                        prop_assert_eq!(can_complete, own.complete_handoffs(reports));
                         let text = own.to_json();
                         prop_assert_eq!(Ownership::from_json(text.as_bytes()), Ok(own.clone()));
                     }

@@ -1,4 +1,4 @@
-//! What a plan moves, and why a change is refused.
+//! Tests which slots a plan moves, and which changes are refused.
 
 use carp::plan::quotas;
 use carp::shard_map::{MEMBERS_MAX, MemberError};
@@ -39,7 +39,7 @@ fn a_plan_says_what_moves() {
 #[test]
 fn impossible_changes_are_refused() {
     let mut map = map(&["one", "two"]);
-    let refused = |map: &ShardMap, change| map.plan(change).expect_err("refused");
+    let refused = |map: &ShardMap, change| map.plan(change).expect_err("the change is refused");
     assert_eq!(refused(&map, Change::Drain(id("six"))), PlanError::UnknownMember(id("six")));
     assert_eq!(refused(&map, Change::Add(member("two"))), PlanError::AlreadyMember(id("two")));
     assert_eq!(
@@ -64,7 +64,7 @@ fn setting_a_weight_reactivates_a_drained_member() {
     assert_eq!((map.members()[1].state, map.slot_counts()), (MemberState::Active, before));
 }
 
-/// Three equal members share 16 slots: the extra slot stays where it is.
+/// Three equal members share 16 slots: the member that already owns the 16th slot keeps it.
 #[test]
 fn no_slot_moves_because_of_a_remainder() {
     let contenders = ["one", "three", "two"].map(|name| Contender::new(name, 1));
@@ -74,7 +74,8 @@ fn no_slot_moves_because_of_a_remainder() {
     assert_eq!(quotas([5, 6, 5]), [5, 6, 5]);
 }
 
-/// Owners are indexes into the list of members, which change when a member is removed.
+/// Removing a drained member leaves every slot with its owner, even though owners are stored as
+/// indexes into the member list and the removal shifts those indexes.
 #[test]
 fn removing_a_member_moves_no_slots() {
     let mut map = map(&["one", "two", "three"]);
@@ -98,7 +99,8 @@ fn the_number_of_members_is_limited() {
     assert_eq!(full.slot_counts().into_iter().max(), Some(1));
 }
 
-/// A plan fits one epoch of one map: it cannot be applied twice, or after another change.
+/// A plan is valid for only one epoch of one map: it cannot be applied twice, or after another
+/// change.
 #[test]
 fn a_plan_becomes_stale() {
     let mut ours = map(&["one", "two"]);

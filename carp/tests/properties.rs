@@ -58,8 +58,8 @@ fn change(map: &ShardMap, number: usize, any_change: AnyChange) -> Change {
     }
 }
 
-/// Each member's number of slots differs from its exact share by less than one, and is 0 without
-/// weight. Members of the same weight differ by at most one slot.
+/// Each member's number of slots differs from its exact share by less than one, and is 0 if its
+/// weight is 0. Members of the same weight differ by at most one slot.
 fn check_quotas(map: &ShardMap) -> Result<(), TestCaseError> {
     let total: f64 = map.members().iter().map(|one| f64::from(one.effective_weight())).sum();
     for (member, count) in map.members().iter().zip(map.slot_counts()) {
@@ -84,8 +84,8 @@ fn check_quotas(map: &ShardMap) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    /// Whatever changes, every key has an active owner. Every plan moves as few slots as possible:
-    /// only from members that own fewer slots afterwards to members that own more.
+    /// After any sequence of changes, every key has an active owner. Every plan moves as few slots
+    /// as possible: only from members that own fewer slots afterwards to members that own more.
     #[test]
     fn any_changes_keep_the_rules(
         bits in 1..=10u8,
@@ -102,11 +102,11 @@ proptest! {
             let plan = match map.plan(change.clone()) {
                 Ok(plan) => plan,
                 Err(error) => {
-                    let known = matches!(
+                    let is_expected = matches!(
                         error,
                         PlanError::NoActiveMember | PlanError::StillOwns { .. }
                     );
-                    prop_assert!(known, "{change:?}: {error}");
+                    prop_assert!(is_expected, "{change:?}: {error}");
                     continue;
                 }
             };
@@ -143,7 +143,7 @@ proptest! {
                 prop_assert_eq!(route.member.state, MemberState::Active);
                 prop_assert_eq!(route.slot, before.route(key).slot, "a key never leaves its slot");
             }
-            // A plan fits the epoch it was made for and no other.
+            // A plan is valid only for the epoch it was made for.
             prop_assert_eq!(
                 map.apply_plan(&plan),
                 Err(PlanError::Stale { planned: before.epoch(), now: map.epoch() })
@@ -158,10 +158,10 @@ proptest! {
         }
     }
 
-    /// A member that joins a new map and is drained again changes nothing but epochs, unless its
-    /// arrival raised another member's quota. Rounding can do that, by one slot. Example: of 512
-    /// slots, members of weight 436 and 3 own 509 and 3. When a member of weight 1 joins, they own
-    /// 507 and 4.
+    /// Adding a member to a new map, then draining and removing it, changes nothing but epochs,
+    /// unless adding it raised another member's quota. Rounding can do that, by one slot. Example:
+    /// of 512 slots, members of weight 436 and 3 own 509 and 3. When a member of weight 1 joins,
+    /// they own 507 and 4.
     #[test]
     fn add_then_drain_gives_the_same_owners(
         bits in 4..=12u8,

@@ -15,13 +15,13 @@ fn url(name: &str) -> Vec<String> {
     vec![format!("http://{name}:7001")]
 }
 
-/// One cluster owns all of 16 slots.
+/// A map in which cluster `one` owns all 16 slots.
 fn map() -> ShardMap {
     let first = Member::new(id("one"), url("one"));
     ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, vec![first]).unwrap()
 }
 
-/// The same after `two` has taken everything over.
+/// The map from `map()` after cluster `two` has taken over all slots.
 fn taken_over() -> ShardMap {
     let mut map = map();
     for change in [Change::Add(Member::new(id("two"), url("two"))), Change::Drain(id("one"))] {
@@ -57,8 +57,8 @@ fn two_clusters_that_point_at_each_other_are_not_followed_in_circles() {
     let map = map();
     let mut router = Router::new(map.clone());
     assert!(router.on_redirect(&moved(&map, "two", 2, 2)));
-    assert!(!router.on_redirect(&moved(&map, "one", 1, 1)), "older");
-    assert!(!router.on_redirect(&moved(&map, "one", 2, 2)), "not newer");
+    assert!(!router.on_redirect(&moved(&map, "one", 1, 1)), "the redirect is older");
+    assert!(!router.on_redirect(&moved(&map, "one", 2, 2)), "the slot epoch is the same");
     assert_eq!(router.route(KEY).owner, &id("two"));
     assert!(router.on_redirect(&moved(&map, "one", 3, 3)));
     assert_eq!(router.route(KEY).owner, &id("one"));
@@ -73,7 +73,7 @@ fn a_newer_copy_keeps_redirects_that_are_even_newer() {
     assert_eq!((router.route(KEY).owner, router.route(KEY).slot_epoch), (&id("three"), 9));
     assert_eq!(router.route(KEY).urls, url("three"));
 
-    // A redirect is dropped once a copy is as new.
+    // A redirect is dropped once the fetched map has reached the redirect's slot epoch.
     let mut router = Router::new(map());
     let slot_epoch = taken_over().route(KEY).slot_epoch;
     assert!(router.on_redirect(&moved(&map(), "three", slot_epoch, 2)));

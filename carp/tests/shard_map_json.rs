@@ -1,4 +1,5 @@
-//! Shard maps in JSON from outside: each error is found and named, and nothing panics.
+//! Tests parsing of untrusted shard map JSON: each error is detected and reported, and nothing
+//! panics.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +13,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// Two members, four slots.
+/// A map with two members and four slots.
 fn small() -> ShardMap {
     let members = ["one", "two"].map(|name| Member::new(id(name), vec![]));
     ShardMap::with_members("kv", SlotBits::new(2).unwrap(), 7, members.to_vec()).unwrap()
@@ -27,7 +28,7 @@ fn error_when(change: impl FnOnce(&mut Value)) -> ShardMapError {
     let mut json: Value = serde_json::from_str(&small().to_json()).unwrap();
     assert!(read(&json).is_ok(), "the map is valid before the change");
     change(&mut json);
-    read(&json).expect_err("the change is an error")
+    read(&json).expect_err("the changed map is invalid")
 }
 
 fn epochs(min: u32, bits: u32, above_min: &[u8]) -> Value {
@@ -58,7 +59,7 @@ fn every_error_is_reported() {
         error_when(|json| json["slot_owners"] = slot_owners(&[0, 1, 0])),
         ShardMapError::WrongLength { expected: 8, found: 6 }
     );
-    // Half an owner is missing or too much.
+    // One byte too few or too many (each owner takes two bytes).
     for found in [7, 9] {
         let error = error_when(|json| json["slot_owners"] = json!(STANDARD.encode(vec![0; found])));
         assert_eq!(error, ShardMapError::WrongLength { expected: 8, found });
@@ -150,7 +151,7 @@ fn a_megabyte_of_junk_gives_a_short_error() {
     ];
     for text in junk {
         for error in [ShardMap::from_json(&text), ShardMap::create_from_json(&text)] {
-            let message = error.expect_err("junk").to_string();
+            let message = error.expect_err("junk is rejected").to_string();
             assert!(message.len() < 1000, "{} bytes of message", message.len());
         }
     }
@@ -170,7 +171,8 @@ fn the_largest_map_fits_into_the_size_limit() {
     let mut map = ShardMap::with_members(&name, bits, u64::MAX, members.take(2).collect()).unwrap();
     let drain = map.plan(Change::Drain(map.members()[0].id.clone())).unwrap();
     map.apply_plan(&drain).unwrap();
-    // The debug output of a member is longer than its JSON.
+    // A member's `Debug` output is longer than its JSON, so 1024 times that length is an upper
+    // bound for a full member list.
     let debug_length = format!("{:?}", map.members()[0]).len();
     let text = map.to_json();
     assert_eq!(ShardMap::from_json(text.as_bytes()), Ok(map));
@@ -222,7 +224,7 @@ fn a_person_can_create_a_map_with_few_fields() {
     assert_eq!(ShardMap::create_from_json(existing.as_bytes()), Ok(small()));
 }
 
-/// The epochs are packed without gaps; that of slot 0 is in the lowest bits.
+/// The epochs are packed without gaps; the epoch of slot 0 is in the lowest bits.
 #[test]
 fn slot_epochs_are_packed() {
     let mut json: Value = serde_json::from_str(&small().to_json()).unwrap();

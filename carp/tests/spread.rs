@@ -1,5 +1,6 @@
-//! How evenly a shard map with 3 to 64 members spreads a million keys of each family, compared with
-//! the CARP internet draft. The keys never change, so these numbers are the same on every run.
+//! Tests how evenly a shard map with 3 to 64 members spreads a million keys of each family (naming
+//! style, such as counters or URLs), compared with the CARP internet draft. The keys never change,
+//! so these numbers are the same on every run.
 
 use std::sync::LazyLock;
 
@@ -19,7 +20,7 @@ fn map(count: usize) -> ShardMap {
     ShardMap::with_members("kv", SlotBits::DEFAULT, 0, members).unwrap()
 }
 
-/// Each family, and how many of its keys fall into each slot: the same for every map.
+/// For each key family, the number of keys in each slot. All maps in this file share these counts.
 static KEYS_PER_SLOT: LazyLock<Vec<(KeyFamily, Vec<u64>)>> = LazyLock::new(|| {
     let count = |family: KeyFamily| {
         let mut keys = vec![0; SlotBits::DEFAULT.count()];
@@ -39,7 +40,8 @@ fn spread_of_the_map(map: &ShardMap, keys_per_slot: &[u64]) -> Spread {
     }
     let slots: Vec<u64> = map.slot_counts().into_iter().map(|count| count as u64).collect();
     let by_weight = Spread::of(&keys, &vec![1; keys.len()]).unwrap();
-    // Only the placement of keys in slots is random, so `p` is based on the slots of each member.
+    // Only the placement of keys in slots is random, so the p-value compares each member's keys
+    // with its number of slots, not with its weight.
     Spread { p: Spread::of(&keys, &slots).unwrap().p, ..by_weight }
 }
 
@@ -64,8 +66,8 @@ fn keys_are_spread_evenly_over_slots() {
     }
 }
 
-/// With 8 or 64 members, the excess load of the busiest member is at most a tenth of that in the
-/// draft. Both are measured with the family of keys that is worst for them.
+/// With 8 or 64 members, the excess load of the busiest member is at most a tenth of the excess
+/// under the draft's routing. Each scheme is measured with its worst key family.
 #[test]
 fn the_draft_spreads_the_same_keys_ten_times_worse() {
     for count in [8, 64] {

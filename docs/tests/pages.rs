@@ -1,5 +1,6 @@
-//! Checks the pages against the repository: links lead somewhere, and the files and functions that
-//! the tour names exist. `kv-daemon/tests/integration/docs.rs` runs the commands in the pages.
+//! Checks the documentation against the repository: link targets exist, and so do the files and
+//! functions named in `docs/tour.md`. `kv-daemon/tests/integration/docs.rs` runs the commands in
+//! the pages.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,8 +13,8 @@ fn root() -> PathBuf {
 /// Every file below `folder` with this extension.
 fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("the folder is there") {
-        let path = entry.expect("it can be read").path();
+    for entry in fs::read_dir(folder).expect("the folder exists") {
+        let path = entry.expect("the directory entry is readable").path();
         if path.is_dir() {
             found.extend(files(&path, extension));
         } else if path.extension().is_some_and(|it| it == extension) {
@@ -70,7 +71,7 @@ fn links_lead_somewhere() {
     pages.extend(["README.md", "CHANGELOG.md"].map(|name| root().join(name)));
     let mut seen = 0;
     for page in pages {
-        let text = fs::read_to_string(&page).expect("a page");
+        let text = fs::read_to_string(&page).expect("the page is readable");
         for link in links(&prose(&text)) {
             if link.contains("://") {
                 continue;
@@ -81,25 +82,26 @@ fn links_lead_somewhere() {
                 "" => page.clone(),
                 file => page.parent().expect("pages are in folders").join(file),
             };
-            assert!(target.exists(), "{}: {link} is not there", page.display());
+            assert!(target.exists(), "{}: {link} does not exist", page.display());
             if !heading.is_empty() {
-                let there = anchors(&fs::read_to_string(&target).expect("a page"));
-                assert!(there.contains(heading), "{}: {link}: no such heading", page.display());
+                let headings = anchors(&fs::read_to_string(&target).expect("the page is readable"));
+                assert!(headings.contains(heading), "{}: {link}: no such heading", page.display());
             }
         }
     }
     assert!(20 < seen, "only {seen} links were found");
 }
 
-/// Each alert names the section that says what to do.
+/// Each alert in `alerts.yaml` has a `runbook` link to an existing section of the docs.
 #[test]
 fn runbooks_lead_to_a_section() {
-    let alerts = fs::read_to_string(root().join("kv-daemon/deploy/alerts.yaml")).expect("alerts");
+    let path = root().join("kv-daemon/deploy/alerts.yaml");
+    let alerts = fs::read_to_string(path).expect("alerts.yaml is readable");
     let starts =
         |start: &'static str| alerts.lines().filter_map(move |it| it.trim().strip_prefix(start));
     for runbook in starts("runbook: ") {
-        let (page, heading) = runbook.split_once('#').expect("a page and a heading");
-        let page = fs::read_to_string(root().join(page)).expect("a page");
+        let (page, heading) = runbook.split_once('#').expect("a runbook is PAGE#HEADING");
+        let page = fs::read_to_string(root().join(page)).expect("the page is readable");
         assert!(anchors(&page).contains(heading), "{runbook}: no such heading");
     }
     assert_eq!(starts("runbook: ").count(), starts("- alert: ").count());
@@ -109,15 +111,16 @@ fn runbooks_lead_to_a_section() {
 #[test]
 fn every_page_is_in_the_crate() {
     let docs = root().join("docs");
-    let included = fs::read_to_string(docs.join("lib.rs")).expect("lib.rs");
+    let included = fs::read_to_string(docs.join("lib.rs")).expect("lib.rs is readable");
     for page in files(&docs, "md") {
-        let name = page.strip_prefix(&docs).expect("below docs").display().to_string();
-        assert!(included.contains(&format!("include_str!(\"{name}\")")), "{name} is left out");
+        let name = page.strip_prefix(&docs).expect("the page is in docs/").display().to_string();
+        assert!(included.contains(&format!("include_str!(\"{name}\")")), "lib.rs lacks {name}");
     }
 }
 
-/// In the tour, a code span that ends in `.rs` is a file. A word directly after it is a function in
-/// that file. Any other word is a function in some file, except for the few words listed below.
+/// In `docs/tour.md`, a code span that ends in `.rs` must name a file. A lowercase code span right
+/// after it must name a function in that file. Any other lowercase code span must name a function
+/// in some file, except for the few words listed below.
 #[test]
 fn the_files_and_functions_in_the_tour_exist() {
     let sources: Vec<(String, String)> =
@@ -125,7 +128,7 @@ fn the_files_and_functions_in_the_tour_exist() {
             .iter()
             .flat_map(|folder| files(&root().join(folder), "rs"))
             .map(|path| {
-                let text = fs::read_to_string(&path).expect("a source");
+                let text = fs::read_to_string(&path).expect("the source file is readable");
                 let path = path.strip_prefix(root()).expect("below the root").display().to_string();
                 (path, text)
             })
@@ -134,7 +137,7 @@ fn the_files_and_functions_in_the_tour_exist() {
         text.contains(&format!("fn {name}(")) || text.contains(&format!("fn {name}<"))
     };
     let is_word = |span: &str| span.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
-    let page = fs::read_to_string(root().join("docs/tour.md")).expect("the tour");
+    let page = fs::read_to_string(root().join("docs/tour.md")).expect("tour.md is readable");
     let prose = prose(&page);
     let mut file: Option<&(String, String)> = None;
     let (mut named_files, mut named_functions) = (0, 0);
@@ -148,15 +151,15 @@ fn the_files_and_functions_in_the_tour_exist() {
             };
             let mut fit = sources.iter().filter(|(path, _)| fits(path));
             file = fit.next();
-            assert!(file.is_some(), "{span} is not there");
-            assert!(fit.next().is_none(), "{span} may be several files");
+            assert!(file.is_some(), "{span} does not exist");
+            assert!(fit.next().is_none(), "{span} matches several files");
             named_files += 1;
         } else if is_word(span) && !["busy", "info", "n", "unknown"].contains(&span) {
-            let there = match file.filter(|_| follows) {
+            let is_defined = match file.filter(|_| follows) {
                 Some((_, text)) => defines(text, span),
                 None => sources.iter().any(|(_, text)| defines(text, span)),
             };
-            assert!(there, "no function `{span}`, named after {:?}", file.map(|file| &file.0));
+            assert!(is_defined, "no function `{span}`, named after {:?}", file.map(|file| &file.0));
             named_functions += 1;
         }
     }

@@ -35,7 +35,7 @@ Write and read a key, on any node:
     curl -X PUT localhost:8001/kv/color -d blue && curl localhost:8001/kv/color
 ";
 
-/// The flags. A flag takes precedence over its environment variable, and that over the default.
+/// The flags. A flag overrides its environment variable, which overrides the default.
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(name = "kv-daemon", version, about = None, before_help = EXAMPLES)]
 pub struct Flags {
@@ -52,12 +52,12 @@ pub struct Flags {
     #[arg(short, long, env = "KV_PORT", default_value_t = 8001, value_name = "PORT")]
     pub port: u16,
 
-    /// With --bind-address: another port for clients, for scripts that expect one port for clients
-    /// and one for nodes. Otherwise the same as --port
+    /// With --bind-address: an extra port for clients, for scripts that expect separate ports for
+    /// clients and nodes. Without --bind-address: the same as --port
     #[arg(long, env = "KV_HTTP_PORT", value_name = "PORT")]
     pub http_port: Option<u16>,
 
-    /// Another port, for clients that expect gRPC on one of its own, such as 2379 of etcd. Every port
+    /// An extra port, for clients that expect a separate gRPC port such as etcd's 2379. Every port
     /// serves both gRPC and HTTP
     #[arg(long, env = "KV_GRPC_PORT", value_name = "PORT")]
     pub grpc_port: Option<u16>,
@@ -89,8 +89,8 @@ pub struct Flags {
     pub peers: Vec<String>,
 
     /// Nodes of an existing cluster, separated by commas. A node with a new data directory asks to
-    /// be added to it. A node that belongs to a cluster only uses them to find members that have
-    /// moved
+    /// be added to it. A node that is already a member uses these addresses only to find members
+    /// that have moved
     #[arg(
         long,
         env = "KV_JOIN",
@@ -115,7 +115,7 @@ pub struct Flags {
     pub data_dir: Option<PathBuf>,
 
     /// With a new data directory: begin with the content of this backup, as a cluster of one node
-    /// that others can join. Ignored later
+    /// that others can join. Ignored on later starts
     #[arg(long, env = "KV_RESTORE", value_name = "FILE", conflicts_with_all = ["peers", "join"])]
     pub restore: Option<PathBuf>,
 
@@ -158,7 +158,7 @@ pub struct Flags {
     #[arg(long, env = "KV_QUOTA", value_parser = parse_size)]
     pub quota: Option<u64>,
 
-    /// Who may connect and ask.
+    /// The flags for TLS, tokens and encryption.
     #[command(flatten)]
     pub security: SecurityFlags,
 
@@ -184,18 +184,18 @@ pub enum LogFormat {
 /// need to check them again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The flags. `host` and `port` are those of `--bind-address` or `--http-port`, if given. The
-    /// fields below replace those of the same name.
+    /// The flags. `host` and `port` are those of `--bind-address` or `--http-port`, if given. Where
+    /// a field below has the same name as a flag, use the field: it holds the checked value.
     pub flags: Flags,
     /// The other nodes, in the given order and without duplicate addresses.
     pub peers: Vec<PeerSpec>,
-    /// The nodes of `--join`, likewise.
+    /// The nodes of `--join`, in the given order and without duplicate addresses.
     pub join: Vec<PeerSpec>,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The name of this cluster in the shard map.
     pub cluster_name: Option<MemberId>,
-    /// Who may connect and ask.
+    /// The settings for TLS, tokens and encryption.
     pub security: SecurityConfig,
     /// The limits of the HTTP server. They have no flags yet.
     pub http: HttpLimits,
@@ -254,7 +254,7 @@ impl Config {
                 })?;
                 (flags.host, flags.port) = (host.to_owned(), port);
             }
-            // One port is enough.
+            // Without `--bind-address`, `--http-port` is an alias of `--port`.
             (None, Some(port)) => {
                 flags.port = port;
                 flags.http_port = None;
@@ -323,8 +323,9 @@ impl Config {
         }
     }
 
-    /// How long a new node listens before it forms a cluster. If its former cluster has no leader,
-    /// the members contact this node only to ask for votes: once in up to two election timeouts.
+    /// How long a new node waits to hear from a former cluster before it forms a new cluster. A
+    /// cluster without a leader contacts this node only to ask for votes, which can take up to two
+    /// election timeouts.
     pub fn form_after(&self) -> Duration {
         let called_within = self.flags.election_timeout * 2 + Duration::from_millis(700);
         self.flags.form_after.unwrap_or(called_within)
@@ -532,7 +533,8 @@ mod tests {
         use clap::CommandFactory;
         for arg in Flags::command().get_arguments() {
             let name = arg.get_id().as_str();
-            // Files are read before the environment is looked at.
+            // The two flags that name files are handled by `config_file.rs`, before clap reads the
+            // environment.
             if !["help", "version", "config_path", "env_file"].contains(&name) {
                 let wanted = format!("KV_{}", name.to_uppercase());
                 assert_eq!(arg.get_env().and_then(|env| env.to_str()), Some(wanted.as_str()));

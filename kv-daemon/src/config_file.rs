@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::config::Flags;
 
-/// A relative path that does not exist is also looked up below this directory.
+/// The environment variable that names a fallback directory for relative paths that do not exist.
 const CONF_DIR: &str = "KV_CONF_DIR";
 
 /// Replaces the flags that name files by the settings in these files. The error says what is wrong.
@@ -44,7 +44,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
         let short = flag.get_short().map(|name| format!("-{name}"));
         given.iter().filter_map(|it| it.to_str()).any(|argument| {
             names.iter().any(|name| argument.split('=').next() == Some(name))
-                // Its value may follow at once: `-p8001`.
+                // The value of a short flag may follow without a space: `-p8001`.
                 || short.as_ref().is_some_and(|short| argument.starts_with(short))
         })
     };
@@ -80,7 +80,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
 }
 
 struct Setting {
-    /// Of a flag or an environment variable.
+    /// The name of a flag or of an environment variable.
     name: String,
     value: String,
 }
@@ -94,7 +94,8 @@ fn read_file(path: &Path) -> Result<String, String> {
     std::fs::read_to_string(path).map_err(|error| error.to_string())
 }
 
-/// An object with the names of flags: `{"id": "node1", "port": 8001, "peers": ["localhost:8002"]}`.
+/// Parses a JSON object whose keys are flag names:
+/// `{"id": "node1", "port": 8001, "peers": ["localhost:8002"]}`.
 fn read_json(text: &str) -> Result<Vec<Setting>, String> {
     let fields: Map<String, Value> = serde_json::from_str(text).map_err(|why| why.to_string())?;
     let text = |value: &Value| match value {
@@ -112,8 +113,8 @@ fn read_json(text: &str) -> Result<Vec<Setting>, String> {
     fields.into_iter().map(setting).collect()
 }
 
-/// Lines `NAME=VALUE`. Skips empty lines, comments, and the variables of other programs, whose
-/// names do not begin with `KV_`.
+/// Parses `NAME=VALUE` lines. Skips empty lines, comments, and the variables of other programs,
+/// whose names do not begin with `KV_`.
 fn read_env(text: &str) -> Result<Vec<Setting>, String> {
     let mut settings = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -164,7 +165,7 @@ mod tests {
         );
         let all = expanded(json, "--config-path", &["--port", "7"]).unwrap();
         assert_eq!(all, ["kv-daemon", "--id=n1", "--peers=a:1,b:2", "--port", "7"]);
-        // clap refused the port, because it was there twice.
+        // Regression: `-p` did not override the file's port, so clap got the flag twice and failed.
         for port in [&["-p", "7"][..], &["-p7"]] {
             let all = expanded(json, "--config-path", port).unwrap();
             assert_eq!(all, [&["kv-daemon", "--id=n1", "--peers=a:1,b:2"], port].concat());

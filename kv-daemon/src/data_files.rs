@@ -16,7 +16,8 @@ pub struct DataFiles {
 }
 
 impl DataFiles {
-    /// Reads the key file. Without one, directories are not encrypted. The error is for people.
+    /// Reads the key file. Without one, directories are not encrypted. The error is a
+    /// human-readable message.
     pub fn new(key_file: Option<&Path>) -> Result<DataFiles, String> {
         let Some(path) = key_file else { return Ok(DataFiles::default()) };
         match std::fs::read(path) {
@@ -32,7 +33,7 @@ impl DataFiles {
         self.decrypt(Arc::new(files))
     }
 
-    /// Opens a directory, but never changes it. It may not exist.
+    /// Opens a directory without changing it. The directory need not exist.
     pub fn read_only(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
         let files: Arc<dyn Disk> = Arc::new(FileDisk::read_only(dir));
         match meta::is_encrypted(&*files)? {

@@ -13,13 +13,14 @@ use raft_core::types::Payload;
 
 use crate::data_files::DataFiles;
 
-/// Longer commands are cut off.
+/// The description of a command is truncated to this many characters.
 const SHOWN_CHARS_MAX: usize = 200;
 
 /// How many keys are read at a time.
 const KEYS_PER_STEP: u32 = 1000;
 
-/// Writes a line for the snapshot and one for each entry of the log. The error is for people.
+/// Writes a line for the snapshot and one for each entry of the log. The error is a message for the
+/// user.
 pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
     let failed = |why: String| format!("{}: {why}", dir.display());
     let node = open(dir, key_file)?;
@@ -44,8 +45,8 @@ pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Res
     show().map_err(|error| error.to_string())
 }
 
-/// Writes a line of JSON for each key, as it is after all entries of the log, committed or not. The
-/// error is for people.
+/// Writes a line of JSON for each key, after applying all log entries, committed or not. The error
+/// is a message for the user.
 pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
     let failed = |why: String| format!("{}: {why}", dir.display());
     let node = open(dir, key_file)?;

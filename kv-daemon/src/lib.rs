@@ -14,10 +14,10 @@
 //!
 //! `cluster` connects the nodes of one cluster, `sharding` connects this cluster to others, and
 //! `observe` reports status and metrics. `watches` wakes the clients that follow changes, and
-//! `upkeep` proposes what is due without a request. A process starts in `program`, checks its flags
-//! in `config` and `preflight`, and runs the node in `run`. `recover` and `inspect` work on the
-//! files of stopped nodes. The rules of Raft are in `raft-core`, those for serving a request in
-//! `kv-service`.
+//! `upkeep` proposes maintenance commands, such as ending expired leases. A process starts in
+//! `program`, checks its flags in `config` and `preflight`, and runs the node in `run`. `recover`
+//! and `inspect` work on the files of stopped nodes. The rules of Raft are in `raft-core`, those
+//! for serving a request in `kv-service`.
 
 pub mod cluster;
 pub mod config;

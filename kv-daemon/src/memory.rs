@@ -1,4 +1,4 @@
-//! How much memory this process may use: that of the machine, or less if its container has a limit.
+//! How much memory this process may use: the machine's memory, or a lower container limit.
 
 use std::fs;
 use std::path::Path;

@@ -35,19 +35,20 @@ const COMMIT_SAMPLING: Duration = Duration::from_millis(250);
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// How often a request that waits for the Raft node or for a leader checks the status itself,
-/// because not every change is notified.
+/// because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long after the deadline this node still waits for the answer of another node. That node
 /// answers at the deadline, and may know whether a write was applied.
 pub const FORWARD_SLACK: Duration = Duration::from_millis(200);
-/// How long a replaced leader still has to answer the requests that were forwarded to it. If it
-/// runs, it soon knows their outcome. Shorter: more writes end with an unknown outcome when
-/// leadership is transferred. Longer: clients wait longer for a leader that has crashed.
+/// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
+/// is elected. If the old leader is still running, it soon learns their outcome. With a smaller
+/// value, more writes end with an unknown outcome when leadership is transferred. With a larger
+/// value, clients wait longer for a leader that has crashed.
 const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of this node, from the start of the process to its end.
 pub struct KvNode {
-    /// Its name, its id, and the address at which clients and other nodes reach it.
+    /// This node's name and id, and the address at which clients and other nodes reach it.
     pub me: Identity,
     pub value_bytes_max: u64,
     pub quota: Quota,
@@ -68,14 +69,15 @@ pub struct KvNode {
     cluster: OnceLock<ClusterId>,
     serving: OnceLock<Serving>,
     bootstrap: OnceLock<SharedBootstrap>,
-    /// Whether this process has formed a cluster of one, or is about to. Its clients wait for that.
+    /// Whether this process has formed a single-node cluster, or is about to. If so, early requests
+    /// wait for the Raft node to start instead of failing.
     forms_alone: AtomicBool,
     stopping: AtomicBool,
-    /// Notifies of every change of leadership.
+    /// Signals every change of leadership.
     leadership: watch::Sender<()>,
 }
 
-/// How others connect to the nodes of this cluster.
+/// Whether and how peers and clients use TLS to connect to the nodes of this cluster.
 #[derive(Debug, Default)]
 pub struct NodeTls {
     /// The certificates between nodes, if they use TLS.
@@ -118,9 +120,8 @@ pub struct Serving {
     last_contact: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
-    /// Whether another node of the cluster has answered that this one is not a member. It counts
-    /// only while the log of this node names no members; later, Raft itself learns that it was
-    /// removed.
+    /// Whether a peer has answered that this node is not a member. The flag matters only while this
+    /// node's log contains no membership; later, Raft itself learns that it was removed.
     is_unlisted: AtomicBool,
 }
 
@@ -169,8 +170,8 @@ impl KvNode {
     /// Why the data of this node must not be used: it was removed from its cluster; or it has just
     /// started a new cluster, because its disk was lost, and its former cluster expects it.
     fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
-        // Only if this process has formed the cluster: an older one may simply have the address
-        // that a former member of the other cluster had.
+        // Check this only if the current process formed the cluster. A node of a cluster formed
+        // earlier may simply have the address of a former member of the other cluster.
         if self.forms_alone.load(Ordering::Relaxed)
             && let Some(cluster) = serving.expected_by(status)
         {
@@ -179,13 +180,14 @@ impl KvNode {
         serving.removal(status, self.me.node_id, &self.tls)
     }
 
-    /// The same, without checking whether its data may be used.
+    /// Like `require_serving`, but without checking whether this node's data may be used.
     fn started_raft(&self) -> Result<&Serving, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
         self.serving().ok_or(reason)
     }
 
-    /// The Raft node. A new node that forms a cluster of its own is given time until `deadline`.
+    /// Returns the parts that exist once the Raft node has started. If this node is forming a
+    /// single-node cluster, waits for the start until `deadline`; otherwise does not wait.
     pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&Serving, Reason> {
         loop {
             let started = self.started_raft();
@@ -198,7 +200,7 @@ impl KvNode {
         }
     }
 
-    /// Called before the node accepts requests, if it is new and is not told of any other node.
+    /// Called before the node accepts requests, if it is new and its flags name no other node.
     pub fn will_form_alone(&self) {
         self.forms_alone.store(true, Ordering::Relaxed);
     }
@@ -248,7 +250,7 @@ impl KvNode {
         match bootstrap.decision() {
             BootstrapDecision::Wait(why) => {
                 // The clock of `bootstrap` starts later than `started`, by up to `--form-after`.
-                // That is exact enough for a text.
+                // That is accurate enough for a status message.
                 let since = Duration::from_nanos(bootstrap.unchanged_since().0);
                 (why.clone(), self.started.elapsed().saturating_sub(since))
             }
@@ -269,7 +271,8 @@ impl KvNode {
             return self.hello_as(me.clone(), fresh, vec![me], configured_peers);
         };
         let status = self.serving().map(|serving| serving.handle.status());
-        // Only the committed members: a node that finds itself here joins the cluster for good.
+        // Report the committed membership: a node that sees itself listed joins the cluster for
+        // good, so that membership must never be truncated.
         let members = status.iter().flat_map(|status| status.core.committed_membership.members());
         let set = members
             .map(|(node_id, member)| Identity {
@@ -379,7 +382,8 @@ impl KvNode {
                     Input::Forwarded(Box::pin(answer).await.forwarded)
                 }
                 Step::WaitForLeader { until } => {
-                    // A removed node will never know a leader. Nothing of the call is in progress.
+                    // A removed node will never learn of a leader, so fail now. No proposal or
+                    // forwarded request is pending, so the request was not applied.
                     if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
                         return Err(not_applied(call.request(), reason));
                     }
@@ -395,11 +399,12 @@ impl KvNode {
         }
     }
 
-    /// Whether the store has reached its quota, and this write needs more memory.
+    /// Whether the store has reached its quota, and this write needs more memory. A write that is
+    /// let through is counted against the quota.
     fn has_no_room(&self, serving: &Serving, request: &Request) -> bool {
         let bytes = written_bytes(request);
         let has_no_room = self.quota.may_exceed(bytes) && {
-            // Keys may have been deleted a moment ago.
+            // Refresh the estimate: keys may have been deleted a moment ago.
             self.quota.update(serving.store.used_bytes());
             self.quota.may_exceed(bytes) && needs_room(request, &serving.store)
         };
@@ -476,7 +481,7 @@ impl KvNode {
         serving.peers.forward(leader, request, deadline, give_up, hops).await
     }
 
-    /// Returns [`REPLACED_LEADER_TIMEOUT`] after another node than `leader` was elected.
+    /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
     async fn leader_replaced(&self, serving: &Serving, leader: NodeId) {
         let mut changes = self.leadership.subscribe();
         while serving.handle.status().leader().is_none_or(|current| current == leader) {
@@ -527,7 +532,7 @@ impl Serving {
         }
     }
 
-    /// Another node of the cluster has answered whether it lists this one as a member.
+    /// Records a peer's answer to whether this node is a member of the cluster.
     pub fn learn_listed(&self, is_listed: bool) {
         self.is_unlisted.store(!is_listed, Ordering::Relaxed);
     }
@@ -538,13 +543,13 @@ impl Serving {
         status.core.removed || is_new && self.is_unlisted.load(Ordering::Relaxed)
     }
 
-    /// Another cluster that expects this node as a member, although it is a cluster of its own.
+    /// If this node is a single-node cluster, returns another cluster that expects it as a member.
     pub fn expected_by(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
     }
 
-    /// Whether the node was removed from its cluster, as the reason to refuse requests.
+    /// Returns `Reason::Removed` if this node was removed from its cluster.
     fn removal(&self, status: &NodeStatus, me: NodeId, tls: &NodeTls) -> Option<Reason> {
         if !self.is_removed(status) {
             return None;
@@ -565,7 +570,7 @@ impl Serving {
     }
 }
 
-/// The failure of a request of which nothing was carried out. A read has no outcome.
+/// The failure for a request that had no effect. Only writes report an outcome.
 fn not_applied(request: &Request, reason: Reason) -> Failure {
     Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
 }

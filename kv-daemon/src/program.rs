@@ -1,5 +1,5 @@
-//! The main functions of the programs. [`serve`] is that of the server, for both `kv-daemon` and
-//! `kv serve`: flags, logging, signals and the exit code.
+//! The main functions of the programs. [`serve`] runs the server, for both `kv-daemon` and
+//! `kv serve`, and handles flags, logging, signals and the exit code.
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -41,7 +41,7 @@ pub fn serve(
             if log::log_enabled!(log::Level::Error) {
                 log::error!("{}", exit.message);
             } else {
-                // `RUST_LOG` hides errors. Why the server did not start must still be visible.
+                // `RUST_LOG` hides errors. The reason for the exit must still be visible.
                 let _ = writeln!(std::io::stderr(), "{}", exit.message);
             }
             exit.code
@@ -51,7 +51,7 @@ pub fn serve(
     code
 }
 
-/// Runs `kv`. Unless the user names a server, it asks the one on this port of this machine.
+/// Runs `kv`. Unless the user names a server, `kv` connects to `default_port` on this machine.
 pub fn command_line(default_port: u16) -> ExitCode {
     kv_cli::main(kv_cli::Server {
         serve,

@@ -1,11 +1,12 @@
-//! How much memory the keys and values may take, and how much they take. Every write needs to know,
-//! so the usage is one number, which `upkeep` corrects regularly.
+//! How much memory the keys and values may take, and how much they take. Every write checks the
+//! quota, so the usage is kept as an estimate in one atomic counter, which the background task in
+//! `upkeep.rs` corrects regularly.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use log::Level;
 
-/// From this usage on, the log and `/health` warn.
+/// At or above this usage, the log and `/health` show a warning.
 const WARN_PERCENT: u64 = 80;
 
 /// The memory for keys and values.
@@ -13,7 +14,7 @@ const WARN_PERCENT: u64 = 80;
 pub struct Quota {
     pub bytes_max: u64,
     used: AtomicU64,
-    /// Whether the log says that little room is left.
+    /// Whether the warning has been logged since the usage last reached `WARN_PERCENT`.
     is_reported: AtomicBool,
 }
 
@@ -32,14 +33,14 @@ impl Quota {
         self.used.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Sets how much memory is used now. Logs when little room is left, and when that has ended.
+    /// Sets how much memory is used now. Logs when the usage crosses `WARN_PERCENT`, up or down.
     pub fn update(&self, used: u64) {
         if let Some((level, line)) = self.set_used(used) {
             log::log!(level, "{line}");
         }
     }
 
-    /// Returns what to log.
+    /// Stores the usage. Returns a line to log if the usage has crossed `WARN_PERCENT`.
     fn set_used(&self, used: u64) -> Option<(Level, String)> {
         self.used.store(used, Ordering::Relaxed);
         let warning = self.warning_at(used);
@@ -50,7 +51,7 @@ impl Quota {
         }
     }
 
-    /// What to tell people while little room is left.
+    /// The warning for operators, if the usage is at least `WARN_PERCENT`.
     pub fn warning(&self) -> Option<String> {
         self.warning_at(self.used.load(Ordering::Relaxed))
     }
@@ -71,17 +72,17 @@ impl Quota {
 mod tests {
     use super::*;
 
-    /// The warning was missing if a write that `add` had counted reached 80 % before the next
-    /// update. If that write only replaced a value, the log said that there was room again, without
-    /// a warning before.
+    /// Regression: the warning used to be skipped if `add` raised the usage to 80 % before the next
+    /// update. If that write only replaced a value, the log then said "the store has room again"
+    /// without any earlier warning.
     #[test]
     fn writes_between_two_updates_do_not_change_what_is_logged() {
         let quota = Quota::new(1000);
         quota.add(850);
-        assert_eq!(quota.set_used(100), None, "it was an overwrite");
+        assert_eq!(quota.set_used(100), None, "an overwrite must log nothing");
         quota.add(750);
         assert!(matches!(quota.set_used(850), Some((Level::Warn, _))));
-        assert_eq!(quota.set_used(900), None, "once is enough");
+        assert_eq!(quota.set_used(900), None, "the warning is logged only once");
         assert!(matches!(quota.set_used(100), Some((Level::Info, _))));
     }
 }

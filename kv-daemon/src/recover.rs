@@ -1,6 +1,6 @@
-//! The steps of `kv recover`: reads the data directories that are left of a cluster, looks for
-//! members that still run, and writes the directory of a new cluster. The command line
-//! (`kv_cli::recover`) calls these steps in order, and explains them to the user.
+//! The steps of `kv recover`: reads the surviving data directories of a cluster, looks for members
+//! that still run, and writes the directory of a new cluster. The command line (`kv_cli::recover`)
+//! calls these steps in order, and explains them to the user.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,8 +24,9 @@ use tokio::time::timeout;
 use crate::cluster::discovery;
 use crate::data_files::DataFiles;
 
-/// How much the revisions are raised: by more than the number of writes that only the lost nodes
-/// can have. So no revision that a client knows from the old cluster is used again in the new one.
+/// How much recovery adds to the revisions. This exceeds the number of writes that could have
+/// existed only on the lost nodes. So no revision that a client knows from the old cluster is used
+/// again in the new one.
 pub const REVISIONS_RAISED_BY: u64 = 1 << 32;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ struct Stopped {
     cluster: ClusterId,
     nodes: Vec<(StoppedNode, StoppedLog)>,
     directories: Vec<Directory>,
-    /// Which of the nodes has the newest log.
+    /// The index in `nodes` of the node with the newest log.
     best: usize,
 }
 
@@ -70,7 +71,7 @@ pub fn read_stopped_cluster(
     }
     let (mut nodes, mut directories) = (Vec::new(), Vec::new());
     for (node, dir) in opened.into_iter().zip(dirs) {
-        // Only one store at a time is in memory, because it may fill most of it.
+        // Load one store at a time, because a single store may fill most of the memory.
         let mut store = SharedStore::new();
         let log = node.restore(&mut store).map_err(|error| explain(dir, &error))?;
         directories.push(describe(dir, &node, &log, &store));
@@ -103,8 +104,9 @@ impl StoppedCluster for Stopped {
         let mut addresses: BTreeSet<&str> = members.map(|member| member.address.as_str()).collect();
         addresses.retain(|address| ignored.iter().all(|other| other != address));
         let newest = &self.nodes[self.best].1.membership;
-        // A removed member may still run, because it cannot be part of a majority. But an unknown
-        // node at the address of a member counts as one: it may have replaced that member later.
+        // A removed member is allowed to keep running, because it cannot be part of a majority. But
+        // an unknown node at a member's address counts as a member: it may have replaced that
+        // member later.
         let was_removed = |it: &Identity| {
             !newest.contains(it.node_id)
                 && newest.members().all(|(_, member)| member.address != it.address)
@@ -128,7 +130,7 @@ impl StoppedCluster for Stopped {
     }
 
     fn create_cluster(&self, to: &Path) -> Result<StartCommands, String> {
-        // Without a `/` at the end.
+        // Strip any trailing `/`.
         let to: PathBuf = to.components().collect();
         let name = to.file_name().and_then(|name| name.to_str());
         let name = name.ok_or_else(|| format!("{} cannot be a new directory", to.display()))?;
@@ -146,7 +148,7 @@ impl StoppedCluster for Stopped {
         let written = write_directory(&self.files, &unfinished, node, log, &store)
             .and_then(|()| rename_durably(&unfinished, &to));
         written.map_err(|error| {
-            // If this fails too, the name of what is left ends with `.tmp`.
+            // If the cleanup fails too, only a `.tmp` directory is left behind.
             let _ = std::fs::remove_dir_all(&unfinished);
             format!("the new directory could not be written: {error}")
         })?;
@@ -154,8 +156,9 @@ impl StoppedCluster for Stopped {
     }
 }
 
-/// Which node is at this address; `None` if there is none. The error says that there is something
-/// else, which may be a member that answers only with certificates, or not at the moment.
+/// Asks which node is at `address`. Returns `None` if no connection can be made. Fails if something
+/// accepts connections but does not identify itself: that may be a member that requires TLS, or is
+/// not responding at the moment.
 async fn ask(address: &str) -> Result<Option<Hello>, String> {
     if let Ok(hello) = discovery::hello(address, None).await {
         return Ok(Some(hello));
@@ -231,7 +234,7 @@ fn start_commands(
     }
 }
 
-/// The flags with which this member has its name and its address.
+/// The `kv serve` flags that give a node this member's name and address.
 fn flags(member: &Member) -> String {
     let Member { name, address } = member;
     match split_address(address) {

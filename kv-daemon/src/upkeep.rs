@@ -1,6 +1,7 @@
-//! What a node does at intervals. A leader proposes what is due without a request;
-//! `kv_service::upkeep` decides what that is. Every node measures how full the store is, drops the
-//! views of checkpoints that nobody fetches, and ends its watches when the shard map has changed.
+//! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
+//! and compacting history; `kv_service::upkeep` decides which commands are due. Every node measures
+//! how full the store is, drops abandoned checkpoints (copies of the store kept for
+//! `kv check consistency`), and ends its watches when the shard map has changed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,19 +11,19 @@ use kv_service::upkeep::Upkeep;
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
 
-/// How often this node looks for something that is due.
+/// How often this node checks whether maintenance is due.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the view of a checkpoint is kept if nobody fetches its digest.
+/// How long a checkpoint is kept if nobody fetches its digest.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A proposal that is not committed in this time is made again if it is still due.
+/// A command that is not committed within this time is proposed again if it is still due.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
     let Some(serving) = node.serving() else { return };
     let (mut checkpoint, mut map_epoch) = (None, serving.store.map_epoch());
-    // The last term in which this node led, and what was committed when it began to lead.
+    // The last term in which this node led, and the commit index when it began to lead.
     let (mut leads_in, mut committed_before) = (Term(0), Index(0));
     let mut has_more = false;
     loop {
@@ -30,7 +31,7 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             tokio::time::sleep(INTERVAL).await;
         }
         has_more = false;
-        // A watch is served by the cluster that owns its keys.
+        // A new shard map may move watched keys to another cluster, so all watches must end.
         if map_epoch != serving.store.map_epoch() {
             map_epoch = serving.store.map_epoch();
             node.watches.end_all();
@@ -39,8 +40,8 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         if status.stopped {
             return;
         }
-        // `kv check consistency` makes every node keep a view, but may end before it fetches the
-        // digests.
+        // `kv check consistency` makes every node keep a checkpoint, but may exit before it fetches
+        // the digests. So drop a checkpoint that has been waiting too long.
         match (serving.store.checkpoint(), checkpoint) {
             (None, _) => checkpoint = None,
             (Some(index), Some((seen, since))) if index == seen => {
@@ -59,7 +60,7 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             (leads_in, committed_before) = (core.term, core.committed);
         }
         // No lease can be renewed before this node has applied what earlier leaders have committed,
-        // so none may end before that either.
+        // so no lease may expire before then either.
         if core.applied < committed_before {
             continue;
         }

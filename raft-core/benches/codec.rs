@@ -16,8 +16,8 @@ fn main() {
 
 const CLUSTER: ClusterId = ClusterId(1);
 
-// The consts are command sizes in bytes: a very small one, and a put with a key of 16 bytes and a
-// value of 256. The args are entries per message.
+// `consts` are command sizes in bytes: a tiny command, and a put with a key of 16 bytes and a value
+// of 256. `args` are entries per message.
 #[divan::bench(consts = [16, 272], args = [1, 16, 64, 256], min_time = 0.5)]
 fn encode<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
     let message = append(batch, BYTES);

@@ -5,8 +5,9 @@
 //! three nodes have applied it. This includes the heartbeat that announces the new commit index to
 //! the followers, and its answers.
 //!
-//! To compare another Raft core, measure it in the same way: a write is durable as soon as it is
-//! requested, and the logs are compacted every 20,000 proposals, within the measured time.
+//! To compare with another Raft implementation, measure it under the same conditions: a write is
+//! durable as soon as it is requested, and the logs are compacted every 20,000 proposals, within
+//! the measured time.
 //!
 //! `raft` measures only the core. `replica` also includes a small state machine and the pending
 //! proposals, as in a real node.
@@ -35,7 +36,7 @@ fn main() {
 /// The number of proposals after which the logs are compacted.
 const COMPACT_EVERY: u64 = 20_000;
 
-// The consts are command sizes in bytes, and the args are proposals per batch.
+// `consts` are command sizes in bytes, and `args` are proposals per batch.
 #[divan::bench(consts = [16, 256], args = [1, 16, 64, 256], min_time = 1)]
 fn raft<const BYTES: usize>(bencher: Bencher<'_, '_>, batch: usize) {
     measure::<Core, BYTES>(bencher, batch);
@@ -66,7 +67,7 @@ fn measure<N: BenchNode, const BYTES: usize>(bencher: Bencher<'_, '_>, batch: us
     });
 }
 
-/// What the benchmark needs of a node. It is implemented for the core alone and for the replica.
+/// The node operations that the benchmark uses. Implemented for the bare core and for `Replica`.
 trait BenchNode {
     fn new(id: NodeId, recovered: Recovered) -> Self;
     fn raft(&self) -> &Raft;
@@ -173,7 +174,7 @@ impl BenchNode for Replica<Counter> {
     }
 }
 
-/// Three nodes and the messages between them. The first one is the leader.
+/// Three nodes and the messages between them. The first node is the leader.
 struct Trio<N> {
     nodes: [Node<N>; 3],
     now: Time,
@@ -190,7 +191,7 @@ impl<N: BenchNode> Trio<N> {
     fn with_leader() -> Trio<N> {
         let nodes = [1, 2, 3].map(|id| {
             let id = NodeId(id);
-            Node { inner: N::new(id, formed()), inbox: Vec::new() }
+            Node { inner: N::new(id, new_cluster_state()), inbox: Vec::new() }
         });
         let mut trio = Trio { nodes, now: Time(0), sending: Vec::new(), proposals: 0 };
         while !trio.leader().raft().status().ready {
@@ -262,7 +263,8 @@ impl<N: BenchNode> Trio<N> {
     }
 }
 
-/// The core never asks for a snapshot by itself. The benchmark compacts the logs completely.
+/// Settings with which the core never asks for a snapshot and keeps no entries before one. The
+/// benchmark compacts the logs itself, in `compact_logs`.
 fn config(id: NodeId) -> Config {
     Config {
         snapshot_entries: u64::MAX,
@@ -273,7 +275,7 @@ fn config(id: NodeId) -> Config {
 }
 
 /// The state on disk of a node in a new cluster: the membership is entry 1 of term 1.
-fn formed() -> Recovered {
+fn new_cluster_state() -> Recovered {
     let member = |id| {
         let member = Member { name: format!("node{id}"), address: format!("localhost:800{id}") };
         (NodeId(id), member)

@@ -1,8 +1,8 @@
 //! What encryption costs: `cargo bench -p raft-core --features encryption --bench encryption`.
 //!
-//! The benchmarks write into, and read from, a file in the target directory that was filled with
-//! zeroes before, as a segment of the log is. `write` does not sync, so it shows the time of the
-//! processor. `append` syncs each write, as the log does.
+//! The benchmarks write and read a file in the target directory. Like a log segment, the file is
+//! filled with zeroes first. `write` does not sync, so it measures CPU time. `append` syncs each
+//! write, as the log does.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ fn read(bencher: Bencher<'_, '_>, files: Files) {
     bencher.counter(BytesCount::new(data.len())).bench_local(|| file.read_at(0, &mut data));
 }
 
-/// A file full of zeroes.
+/// Creates a file full of zeroes in a new temporary directory.
 fn open(files: Files) -> (tempfile::TempDir, Box<dyn DiskFile>) {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let dir = tempfile::tempdir_in(target).expect("a folder in the target directory");

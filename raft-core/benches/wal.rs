@@ -2,8 +2,8 @@
 //!
 //! The benchmarks write and sync real files in the target directory. `append` writes a group of
 //! entries as a node does: one batch with one sync. `bare_sync` writes about as many bytes into an
-//! existing file and syncs it, which shows how much of that time the disk needs. `recover`
-//! opens a log of a million entries, as a node does when it starts.
+//! existing file and syncs it, which shows how much of the time of `append` is spent in the disk.
+//! `recover` opens a log of a million entries, as a node does when it starts.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -31,11 +31,11 @@ const COMMAND_BYTES: usize = 272;
 /// The approximate size of an entry in a batch: the command and the header of its record.
 const RECORD_BYTES: usize = COMMAND_BYTES + 32;
 
-/// The number of commands in the log of `recover`.
+/// The number of commands in the log that the `recover` benchmark opens.
 const RECOVERED_ENTRIES: u64 = 1_000_000;
 
-// One group per sample: the next segment is created between two samples, as the node creates it on
-// another thread.
+// Each sample writes one group of entries, so that new log segments are created between samples and
+// are not measured. A real node creates them on another thread.
 #[divan::bench(args = [1, 16, 64, 256], sample_size = 1, sample_count = 500, max_time = 4)]
 fn append(bencher: Bencher<'_, '_>, group: usize) {
     let dir = Dir::new();
@@ -51,7 +51,7 @@ fn bare_sync(bencher: Bencher<'_, '_>, group: usize) {
     let dir = Dir::new();
     let mut file = dir.disk().create("file").expect("a file");
     let (bytes, end) = (vec![7; group * RECORD_BYTES], 64 << 20);
-    // Its blocks are already allocated, so a sync writes only data.
+    // Allocate the file's blocks first, so that the measured syncs write only data, not metadata.
     file.write_at(0, &vec![0; end]).and_then(|()| file.sync()).expect("room for 64 MiB");
     let mut at = 0;
     bencher.counter(ItemsCount::new(group)).bench_local(|| {

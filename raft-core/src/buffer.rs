@@ -1,9 +1,9 @@
-//! Creates [`Bytes`] that use little memory, for commands and values, of which a node keeps
-//! millions.
+//! Creates [`Bytes`] with little memory overhead. A node keeps millions of commands and values in
+//! such buffers.
 //!
 //! Usually `Bytes` allocates its reference count separately, when it is first cloned. For a command
 //! of a few hundred bytes this costs a tenth more memory, and one more allocation in each write.
-//! The buffers created here for up to 512 bytes contain the reference count.
+//! For up to 512 bytes, this module puts the data and the reference count in one allocation.
 
 use bytes::Bytes;
 
@@ -23,9 +23,9 @@ pub fn from_vec(bytes: Vec<u8>) -> Bytes {
     with_inline_count(&bytes).unwrap_or_else(|| Bytes::from(bytes.into_boxed_slice()))
 }
 
-/// Copies up to 512 bytes into a buffer that contains its reference count. Its length is the next
-/// multiple of 16, to which allocators round up anyway. `None` for more than 512 bytes: compared
-/// with these, a separate count costs little.
+/// Copies up to 512 bytes into a buffer that contains its reference count. The buffer's size is
+/// rounded up to a multiple of 16, as allocators do anyway. Returns `None` for more than 512 bytes,
+/// where a separately allocated count adds little overhead.
 fn with_inline_count(bytes: &[u8]) -> Option<Bytes> {
     macro_rules! smallest_of {
         ($($size:literal)*) => {

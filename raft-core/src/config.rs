@@ -1,5 +1,4 @@
-//! The settings of a node's consensus core: for each its unit, its default, and the disadvantages
-//! of smaller and larger values.
+//! The settings of a node's consensus core, with their defaults and trade-offs.
 
 use std::time::Duration;
 
@@ -10,52 +9,56 @@ use crate::types::NodeId;
 pub struct Config {
     /// This node.
     pub id: NodeId,
-    /// Seeds the random numbers: election timeouts, and the first message id. It must differ
-    /// between the nodes of a cluster, or their elections may collide for ever, and at each start
-    /// of a node, or it may take an answer to its last run for a new one.
+    /// Seeds the random numbers: election timeouts, and the first message id. The seed must differ
+    /// between the nodes of a cluster, or their elections may collide forever. It must also change
+    /// at each restart, or the node may mistake an answer to a request from before the restart for
+    /// an answer to a new request.
     pub seed: u64,
-    /// The interval between a leader's heartbeats. Default 75 ms. Shorter: more traffic while idle.
-    /// Longer: a lost append and a dead leader are noticed later. Should be at most a third of
-    /// `election_timeout_min`.
+    /// The interval between a leader's heartbeats. Default 75 ms. A shorter interval causes more
+    /// idle traffic. With a longer interval, a lost append and a dead leader are noticed later.
+    /// Should be at most a third of `election_timeout_min`.
     pub heartbeat: Duration,
     /// The shortest election timeout. Each timeout is random, between this and twice this. Default
-    /// 400 ms. Shorter: leaders with slow disks or long pauses are replaced without need. Longer:
-    /// it takes longer to replace a crashed leader if no closed connection reveals the crash.
+    /// 400 ms. With a shorter timeout, leaders with slow disks or long pauses are replaced
+    /// needlessly. A longer timeout delays replacing a crashed leader when no closed connection
+    /// reveals the crash.
     pub election_timeout_min: Duration,
     /// The maximum payload bytes of one append message. Default 1 MiB; can be set to at most 32
-    /// MiB. A larger entry is sent alone. Smaller: more messages. Larger: longer pauses between
-    /// acknowledgements.
+    /// MiB. A larger entry is sent alone. A smaller limit means more messages; a larger limit means
+    /// longer pauses between acknowledgements.
     pub append_bytes_max: u64,
-    /// The maximum entry bytes sent to one follower and not acknowledged yet. Default 8 MiB.
-    /// Smaller: distant followers fall behind. Larger: more to send again after a loss.
+    /// The maximum entry bytes sent to one follower and not acknowledged yet. Default 8 MiB. With a
+    /// smaller limit, distant followers fall behind. With a larger limit, more must be resent after
+    /// a message is lost.
     pub inflight_bytes_max: u64,
-    /// The maximum bytes of one command. Default 64 MiB + 64 KiB. A larger one is refused as
+    /// The maximum bytes of one command. Default 64 MiB + 64 KiB. A larger command is refused as
     /// `TooLarge`.
     pub entry_bytes_max: u64,
     /// The maximum bytes of entries on a leader that are not committed, or not durable on its own
-    /// disk. Default 256 MiB. Beyond this, proposals are refused as `Busy`. Without such
-    /// entries, one is accepted even if it is larger.
+    /// disk. Default 256 MiB. Beyond this, proposals are refused as `Busy`. If there are no such
+    /// entries, a single proposal is accepted even if it exceeds this limit.
     pub uncommitted_bytes_max: u64,
-    /// The maximum entry bytes handed out to apply at once. Default 64 KiB. Smaller: more passes of
-    /// the step loop. Larger: messages wait longer while a long log is replayed, because a thousand
-    /// small entries take about a millisecond.
+    /// The maximum entry bytes handed out to apply at once. Default 64 KiB. A smaller limit needs
+    /// more rounds of the node's event loop. With a larger limit, messages wait longer while a long
+    /// log is replayed, because a thousand small entries take about a millisecond.
     pub apply_bytes_max: u64,
     /// The maximum number of reads that wait for a heartbeat round or for an answer of the leader.
     /// Default 65,536. Beyond this, reads are refused as `Busy`.
     pub reads_max: usize,
-    /// A snapshot is due when the log since the last one is larger than this many bytes, and also
-    /// larger than that snapshot. Default 64 MiB. Smaller: more snapshots. Larger: more memory and
-    /// a longer start.
+    /// A snapshot is due when the log since the last snapshot is larger than this many bytes, and
+    /// also larger than that snapshot. Default 64 MiB. A smaller value causes more snapshots; a
+    /// larger value uses more memory and slows down startup.
     pub snapshot_bytes: u64,
-    /// A snapshot is also due when the log since the last one holds this many entries, unless this
-    /// node is sending a snapshot to a member. Default 1,000,000.
+    /// A snapshot is also due when the log since the last snapshot holds this many entries, unless
+    /// this node is sending a snapshot to a member. Default 1,000,000.
     pub snapshot_entries: u64,
     /// How many bytes of log before a new snapshot are kept for slow followers. Default 16 MiB.
-    /// Smaller: a follower that was away needs a whole snapshot sooner. Larger: more memory.
+    /// With a smaller value, a follower that was offline needs a whole snapshot sooner. A larger
+    /// value uses more memory.
     pub retained_bytes_min: u64,
     /// How many bytes of log before a new snapshot a leader keeps while a follower is catching up.
-    /// Default 256 MiB. Smaller: under many writes, a follower that has received a snapshot needs
-    /// another one at once. Larger: more memory.
+    /// Default 256 MiB. With a smaller value and heavy writes, a follower that has just received a
+    /// snapshot may immediately need another. A larger value uses more memory.
     pub retained_bytes_max: u64,
     /// How many bytes of a snapshot are sent in one message. Default 1 MiB; can be set to at most
     /// 32 MiB.
@@ -116,10 +119,11 @@ impl Config {
     }
 }
 
-/// The head of an append message lists each entry, and the codec limits its length. This many bytes
-/// of the smallest entries still fit.
+/// The upper bound for `append_bytes_max` and `chunk_bytes`. The header of an append lists each
+/// entry, and the codec limits the header's length. An append of this size stays within that limit
+/// even if all its entries are as small as possible.
 const MESSAGE_BYTES_LIMIT: u64 = 32 << 20;
 
-/// 1 GiB for a value, and 16 MiB for the rest of its command. Lengths on disk and on the network
-/// have 32 bits, so headers fit too.
+/// The upper bound for `entry_bytes_max`: 1 GiB for a value, and 16 MiB for the rest of its
+/// command. Lengths on disk and on the network have 32 bits, which leaves room for the headers.
 pub(crate) const ENTRY_BYTES_LIMIT: u64 = (1 << 30) + (16 << 20);

@@ -1,12 +1,12 @@
 //! Writes the log of a replica (layer 3). A [`LogWriter`] carries out all waiting writes in one
-//! batch with one sync. It requests the next segment in advance, and keeps the writes while the
-//! disk is full. When no more writes come, it writes an empty batch, which proves to the next start
-//! that the last real batch was synced. A [`PieceReader`] reads snapshots for followers and for our
-//! own state machine.
+//! batch with one sync. It requests the next segment (log file) in advance, and keeps the writes
+//! while the disk is full. When no more writes come, it appends an empty batch, which proves to
+//! recovery after a restart that the last real batch was synced. A [`PieceReader`] reads snapshots
+//! for followers and for our own state machine.
 //!
 //! Neither uses a thread or a clock: the threads of a node and the simulator run the same code, and
-//! pass in the time. What the replica has to know is returned as [`Input`]s. Any failure other than
-//! a full disk is final: a sync is never tried again.
+//! pass in the time. Results for the replica are returned as [`Input`]s. Any failure other than a
+//! full disk is final: a sync is never tried again.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::storage::{NewSegment, Removal, SegmentJob, Storage, Written};
 use crate::types::{LogPosition, Time};
 use crate::write::Write;
 
-/// How long to wait for more writes before an empty batch proves the last one.
+/// How long to wait for more writes before appending the empty batch that proves that the last real
+/// batch was synced.
 const PROVE_AFTER: Duration = Duration::from_millis(500);
 
 /// How long to wait after the disk was full before trying again.
@@ -34,11 +35,11 @@ pub struct LogWriter {
     retry_write_at: Option<Time>,
     /// The next segment could not be created. Try again at this time.
     retry_segment_at: Option<Time>,
-    /// Whether the last attempt to create a segment failed. Still set while the next one runs.
+    /// Whether the last attempt to create a segment failed. Stays set while the next attempt runs.
     segment_failed: bool,
     /// Whether the disk has room, as it was last reported to the replica.
     reported_room: bool,
-    /// When to prove the last batch by an empty one, if it is not proven yet.
+    /// When to append the empty batch; `None` if no empty batch is needed.
     prove_at: Option<Time>,
 }
 
@@ -84,7 +85,7 @@ impl LogWriter {
     }
 
     /// Takes the result of a segment job. If it failed, for whatever reason, the log continues in
-    /// the current segment, and proposals are refused before that is full.
+    /// the current segment, and proposals are refused once that segment is half full.
     pub fn adopt(&mut self, now: Time, created: Result<NewSegment, StorageError>) {
         self.segment_failed = created.is_err();
         match created {
@@ -98,7 +99,7 @@ impl LogWriter {
         self.storage.removal()
     }
 
-    /// Does what is due now: writes these and all earlier waiting writes in one batch with one
+    /// Does what is due now: writes `writes` and all earlier waiting writes in one batch with one
     /// sync, or writes the empty batch. Writes must come in the order of their ids. With `closing`
     /// nothing is postponed, and what cannot be written now is given up.
     pub fn work(
@@ -160,7 +161,7 @@ impl LogWriter {
     fn prove(&mut self) -> Result<(), StorageError> {
         self.prove_at = None;
         match self.storage.seal_last_batch() {
-            // If the disk is full, the next real batch will prove the last one.
+            // If the disk is full, skip the empty batch: the next real batch proves the same.
             Ok(()) | Err(StorageError::NoSpace { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -187,8 +188,9 @@ fn may_retry(retry_at: Option<Time>, now: Time) -> bool {
     retry_at.is_none_or(|at| at <= now)
 }
 
-/// Reads snapshots: for followers in chunks (ranges of bytes), for our own state machine in the
-/// pieces that it once returned. Between pieces the file stays open.
+/// Reads snapshots. Followers get *chunks*: byte ranges of the file. Our own state machine gets
+/// *pieces*: the same blocks that it produced when the snapshot was taken. The file stays open
+/// between pieces.
 pub struct PieceReader {
     snapshots: SnapshotStore,
     restoring: Option<(LogPosition, SnapshotReader)>,
@@ -254,8 +256,8 @@ mod tests {
         }
     }
 
-    /// While the next attempt to create a segment was running, the disk was reported to have room
-    /// again, and proposals were accepted.
+    /// Regression: while the next attempt to create a segment was still running, the disk used to
+    /// be reported as having room again, so proposals were accepted.
     #[test]
     fn a_full_disk_has_no_room_until_a_segment_was_created() {
         let disk = SimulatedDisk::default();
@@ -277,9 +279,9 @@ mod tests {
         disk.set_free(Some(0));
         let job = writer.segment_job(Time(0)).expect("there is no next segment");
         writer.adopt(Time(0), job.run());
-        assert_eq!(rooms(&mut writer, Time(0), write(1, 9000)), [false], "half of it is used");
+        assert_eq!(rooms(&mut writer, Time(0), write(1, 9000)), [false], "segment is half full");
         let later = Time(0) + RETRY_AFTER;
-        let job = writer.segment_job(later).expect("it tries again");
+        let job = writer.segment_job(later).expect("the segment job is retried");
         assert_eq!(rooms(&mut writer, later, write(2, 10)), []);
         disk.set_free(None);
         writer.adopt(later, job.run());

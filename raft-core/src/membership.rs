@@ -1,9 +1,10 @@
-//! The members of a cluster, and the sets of nodes that decide for it.
+//! The members of a cluster: voters, which form quorums, and learners, which only receive the log.
 //!
-//! A [`Membership`] is in force from the moment an entry that contains it is *appended* (thesis
-//! 4.1). The newest one in the log counts, and truncating the log restores the one before it. While
-//! `outgoing` is not empty the membership is *joint* (thesis 4.3): every decision needs a majority
-//! of the voters and a majority of the outgoing voters.
+//! A [`Membership`] is in force from the moment an entry that contains it is *appended* (Ongaro's
+//! Raft thesis, 4.1). The newest membership in the log applies; if its entry is truncated, the
+//! previous membership applies again. While the voters change, `outgoing` holds the old voters and
+//! the membership is *joint* (thesis 4.3): every decision needs a majority of the voters and a
+//! majority of the outgoing voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,21 +23,21 @@ pub const NAME_BYTES_MAX: usize = 63;
 /// The name and the address of a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Member {
-    /// The name that its operator gave it (`--id node1`).
+    /// The name that the operator gave the node (`--id node1`).
     pub name: String,
-    /// `host:port` at which it serves peers and clients.
+    /// `host:port` at which the node serves peers and clients.
     pub address: String,
 }
 
-/// What a learner is to become once it has caught up. It is part of the membership in the log, so
-/// that a later leader can finish what an earlier one began.
+/// The role that a learner gets once it has caught up. The goal is stored in the log with the
+/// membership, so that a new leader can finish a change that its predecessor began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LearnerGoal {
-    /// It stays a learner, for reads.
+    /// The node stays a learner and serves reads.
     Reader,
-    /// It becomes a voter.
+    /// The node becomes a voter.
     Voter,
-    /// It becomes a voter in place of this voter, whose disk is lost.
+    /// The node replaces the given voter, which has lost its disk.
     Replacement(NodeId),
 }
 
@@ -48,7 +49,7 @@ pub struct Membership {
     lists: Arc<Lists>,
 }
 
-/// What a [`Membership`] holds.
+/// The contents of a [`Membership`].
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Lists {
     members: BTreeMap<NodeId, Member>,
@@ -65,9 +66,9 @@ impl Membership {
         Membership::from_lists(members, voters, BTreeSet::new(), BTreeMap::new())
     }
 
-    /// A membership with these lists. `None` when a listed id is missing in `members`, a member is
-    /// in no list, there is no voter, or a learner is also a voter. Also when a learner is to
-    /// replace a node that is not a voter, or that another learner is to replace.
+    /// A membership with these lists. Returns `None` unless all of these rules hold: there is at
+    /// least one voter; `members` has exactly the ids in the other three lists; no learner is also
+    /// a voter; only voters have a replacement, and at most one each.
     pub fn new(
         members: BTreeMap<NodeId, Member>,
         voters: BTreeSet<NodeId>,
@@ -87,8 +88,8 @@ impl Membership {
         Membership { lists: Arc::new(Lists { members, voters, outgoing, learners }) }
     }
 
-    /// Whether the rules of [`Membership::new`] hold; for memberships that come from a peer or a
-    /// disk.
+    /// Whether the rules of [`Membership::new`] hold. Used to check memberships that come from a
+    /// peer or a disk.
     pub fn is_valid(&self) -> bool {
         let Lists { members, voters, outgoing, learners } = &*self.lists;
         let all_voters: BTreeSet<NodeId> = voters.union(outgoing).copied().collect();
@@ -104,10 +105,11 @@ impl Membership {
         !voters.is_empty() && listed.iter().eq(members.keys()) && learners.iter().all(is_possible)
     }
 
-    // Changed copies. Whether a change is allowed now is decided in `consensus`.
+    // The following methods return modified copies. Whether a change is allowed now is decided in
+    // `consensus`.
 
-    /// With this learner, or with another name, address or goal for it. Another learner that was to
-    /// replace the same voter is removed.
+    /// Returns a copy that adds the learner `id`, or updates its name, address and goal. If `goal`
+    /// is to replace a voter, any earlier replacement for that voter is removed.
     pub(crate) fn with_learner(&self, id: NodeId, member: Member, goal: LearnerGoal) -> Membership {
         self.edited(|lists| {
             if let LearnerGoal::Replacement(_) = goal {
@@ -118,21 +120,22 @@ impl Membership {
         })
     }
 
-    /// With another name or address for a member.
+    /// Returns a copy with a new name or address for the member `id`.
     pub(crate) fn with_member(&self, id: NodeId, member: Member) -> Membership {
         self.edited(|lists| {
             lists.members.insert(id, member);
         })
     }
 
-    /// Without this learner.
+    /// Returns a copy without the learner `id`.
     pub(crate) fn without_learner(&self, id: NodeId) -> Membership {
         self.edited(|lists| {
             lists.learners.remove(&id);
         })
     }
 
-    /// The joint membership on the way to these voters, who are all members already.
+    /// Returns the joint membership for the change from the current voters to `voters`. All of
+    /// `voters` must be members already.
     pub(crate) fn joint_with(&self, voters: BTreeSet<NodeId>) -> Membership {
         self.edited(|lists| {
             lists.learners.retain(|id, _| !voters.contains(id));
@@ -140,13 +143,13 @@ impl Membership {
         })
     }
 
-    /// The membership after the joint one: without the outgoing voters.
+    /// Returns a copy without the outgoing voters, which ends a joint membership.
     pub(crate) fn without_outgoing(&self) -> Membership {
         self.edited(|lists| lists.outgoing.clear())
     }
 
-    /// A changed copy, without the members that are in no list any more. A learner that was to
-    /// replace a voter which is gone still becomes a voter.
+    /// Applies `edit` to a copy, then cleans up: drops the members that are in no list any more,
+    /// and changes the goal `Replacement` to `Voter` if the voter to replace is gone.
     fn edited(&self, edit: impl FnOnce(&mut Lists)) -> Membership {
         let mut lists = Lists::clone(&self.lists);
         edit(&mut lists);
@@ -187,7 +190,7 @@ impl Membership {
         &self.lists.outgoing
     }
 
-    /// Members that receive the log but have no vote, and what they are to become.
+    /// Members that receive the log but have no vote, each with its goal.
     pub fn learners(&self) -> &BTreeMap<NodeId, LearnerGoal> {
         &self.lists.learners
     }
@@ -226,8 +229,9 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// `voters n1 n2 n3`, followed by ` outgoing n1 n2 n4` and ` learners n5 n6 -> voter n7 -> n2` if
-/// there are any.
+/// Prints, for example, `voters n1 n2 n3 outgoing n1 n2 n4 learners n5 n6 -> voter n7 -> n2`. Here
+/// n5 stays a learner, n6 will become a voter, and n7 will replace n2. Empty lists of outgoing
+/// voters and learners are omitted.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut part = |name: &str, ids: &BTreeSet<NodeId>| -> fmt::Result {

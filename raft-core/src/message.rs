@@ -18,10 +18,10 @@ pub struct Message {
     pub to: NodeId,
     /// The sender's term when it sent the message.
     pub term: Term,
-    /// Matches requests and answers: it increases with each request of a sender, and an answer
-    /// repeats it.
+    /// Pairs an answer with its request. The id increases with each request of a sender, and the
+    /// answer repeats the id.
     pub id: u64,
-    /// Its contents.
+    /// The contents of the message.
     pub body: Body,
 }
 
@@ -34,7 +34,7 @@ pub enum Body {
         last: LogPosition,
     },
     /// The answer to [`Body::PreVote`], and to a [`Body::RequestVote`] that is ignored because
-    /// there is a leader. It is not a promise.
+    /// there is a leader. Granting a pre-vote does not commit the sender to a real vote.
     PreVoteReply {
         /// Whether the sender of the answer would vote for the candidate.
         granted: bool,
@@ -53,7 +53,7 @@ pub enum Body {
         /// no reason to refuse the vote.
         transfer: bool,
     },
-    /// The answer to [`Body::RequestVote`]. If it grants the vote, it is sent after the sync.
+    /// The answer to [`Body::RequestVote`]. A granted vote is sent only after it is synced to disk.
     VoteReply {
         /// Whether the vote was given.
         granted: bool,
@@ -80,7 +80,7 @@ pub enum Body {
         /// The commit index, but at most what the receiver has acknowledged, so that it is always
         /// safe to use.
         commit: Index,
-        /// The commit index itself. Only shows the receiver how far it is behind.
+        /// The leader's actual commit index. Used only to show how far the receiver is behind.
         leader_commit: Index,
     },
     /// The answer to [`Body::Heartbeat`]. Sent at once, without waiting for a disk.
@@ -118,7 +118,7 @@ pub enum Body {
     /// Start an election now: leadership is being transferred to you (thesis 3.10). Has no answer
     /// of its own.
     TimeoutNow {
-        /// The leader's last entry. Only a receiver whose log ends with it follows the request.
+        /// The leader's last entry. The receiver obeys only if its own log ends with this entry.
         last: LogPosition,
     },
     /// Which index must I have applied before I answer a read (thesis 6.4)? Sent by followers.
@@ -140,7 +140,7 @@ pub enum AppendResult {
         /// The index of the refused `prev`, so that a late refusal can be recognized.
         prev: Index,
         /// Where to try next: the follower's last entry whose index and term are both at most those
-        /// of the refused position. So one refusal skips a whole term.
+        /// of the refused position. This lets the leader skip a whole term after one refusal.
         hint: LogPosition,
     },
 }

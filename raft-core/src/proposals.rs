@@ -1,11 +1,11 @@
-//! The outcomes of proposals and reads, and the requests that still wait for one.
+//! The outcomes of proposals and reads, and the requests whose outcome is still open.
 //!
 //! An outcome never claims more than is known. A command counts as not applied only if it did not
-//! reach the log, or if an entry of a later term was committed at its index or before. After a
-//! truncation or a loss of leadership it still waits, because the next leader may have the entry
-//! and commit it. If a snapshot covers the entry, a sync fails or the node stops, the outcome is
-//! unknown. This file uses no thread and no clock, and decides nothing about the log: `replica`
-//! tells it what was applied.
+//! reach the log, or if an entry of a later term was committed at its index or before. If its entry
+//! is truncated or this node loses leadership, the proposal keeps waiting, because the next leader
+//! may have the entry and commit it. If a snapshot covers the entry, a sync fails or the node
+//! stops, the outcome is unknown. This file uses no thread and no clock, and decides nothing about
+//! the log: the `replica` module reports which entries were applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,29 +15,29 @@ use crate::types::{Index, LogPosition, ProposalId, ReadId, Time};
 /// How a proposal ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome<R> {
-    /// The command was committed and applied: this is what the state machine replied.
+    /// The command was committed and applied.
     Applied {
-        /// Its position in the log.
+        /// The position of the command in the log.
         at: LogPosition,
         /// The state machine's reply.
         reply: R,
     },
-    /// Refused before it reached the log: it was not applied, and never will be.
+    /// The command was refused before it reached the log. It was not applied, and never will be.
     Refused(ProposalRefusal),
-    /// It was in the log, but an entry of a later term was committed at its index or before: it was
-    /// not applied, and never will be.
+    /// The command was in the log, but an entry of a later term was committed at the same or a
+    /// lower index. The command was not applied, and never will be.
     NotApplied,
-    /// It may or may not be applied, now or later; this node cannot know.
+    /// The command may or may not be applied, now or later; this node cannot know.
     Unknown(UnknownCause),
 }
 
 /// Why the outcome of a proposal is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownCause {
-    /// Its deadline passed while it was in the log and not committed.
+    /// The deadline passed while the proposal was in the log but not yet committed.
     Deadline,
-    /// A snapshot from the leader covers its position in the log; the entry itself was never
-    /// received.
+    /// A snapshot from the leader covers the proposal's index, so this node never saw which entry
+    /// was committed at that index.
     CoveredBySnapshot,
     /// The node stopped.
     Stopped,
@@ -47,17 +47,17 @@ pub enum UnknownCause {
 
 /// The proposals that are in the log and have no outcome yet, by their position.
 ///
-/// Terms never decrease along a log. So once an entry of a later term is applied, no proposal of an
-/// earlier term that still waits can be committed, even one at a higher index.
+/// Terms never decrease along a log. So once an entry of a later term is applied, no waiting
+/// proposal of an earlier term can be committed any more, even if its index is higher.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingProposals {
-    /// Sorted by term first.
+    /// The id and the deadline of each proposal. Positions sort by term first, then by index.
     by_position: BTreeMap<LogPosition, (ProposalId, Time)>,
     by_deadline: BTreeSet<(Time, LogPosition)>,
 }
 
 impl WaitingProposals {
-    /// How many there are.
+    /// The number of waiting proposals.
     pub(crate) fn len(&self) -> usize {
         self.by_position.len()
     }
@@ -71,9 +71,9 @@ impl WaitingProposals {
         }
     }
 
-    /// Removes the next proposal whose outcome is known because the entry `applied` was applied.
-    /// `true` means that this is the proposal's own entry, `false` that it can never be committed.
-    /// `None`: there are no more.
+    /// Removes one proposal whose outcome is decided now that the entry `applied` was applied.
+    /// Returns its id with `true` if `applied` is the proposal's own entry, or with `false` if the
+    /// proposal can never be committed. Call repeatedly until the result is `None`.
     pub(crate) fn settle(&mut self, applied: LogPosition) -> Option<(ProposalId, bool)> {
         let (&at, _) = self.by_position.first_key_value()?;
         if applied < at {
@@ -95,7 +95,7 @@ impl WaitingProposals {
         (deadline <= now).then(|| self.take(at))
     }
 
-    /// Removes any proposal; `None` when none is left.
+    /// Removes an arbitrary proposal; `None` when none is left.
     pub(crate) fn take_any(&mut self) -> Option<ProposalId> {
         let (&at, _) = self.by_position.first_key_value()?;
         Some(self.take(at))
@@ -107,14 +107,14 @@ impl WaitingProposals {
     }
 
     fn take(&mut self, at: LogPosition) -> ProposalId {
-        let (id, deadline) = self.by_position.remove(&at).expect("the caller just saw it");
+        let (id, deadline) = self.by_position.remove(&at).expect("a proposal waits at `at`");
         self.by_deadline.remove(&(deadline, at));
         id
     }
 }
 
-/// The reads that are not answered yet. First they wait until the core confirms them with an index,
-/// then until that index is applied.
+/// The reads that are not answered yet. Each read first waits for the consensus core to confirm it
+/// with a read index (the leader's commit index), then for that index to be applied.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingReads {
     reads: BTreeMap<ReadId, WaitingRead>,
@@ -129,7 +129,7 @@ struct WaitingRead {
 }
 
 impl WaitingReads {
-    /// How many there are.
+    /// The number of waiting reads.
     pub(crate) fn len(&self) -> usize {
         self.reads.len()
     }
@@ -175,7 +175,7 @@ impl WaitingReads {
         })
     }
 
-    /// Removes any read; `None` when none is left.
+    /// Removes an arbitrary read; `None` when none is left.
     pub(crate) fn take_any(&mut self) -> Option<ReadId> {
         let (&id, _) = self.reads.first_key_value()?;
         self.take(id);

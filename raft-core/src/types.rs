@@ -26,8 +26,8 @@ pub struct NodeId(pub u64);
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
 
-/// A Raft term (thesis 3.3): it has at most one leader. The term of a node never decreases. Term 0
-/// comes before any election.
+/// A Raft term (section 3.3 of Ongaro's Raft thesis). Each term has at most one leader. The term of
+/// a node never decreases. Term 0 comes before any election.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Term(pub u64);
@@ -76,8 +76,8 @@ pub enum Payload {
     Membership(Membership),
 }
 
-/// What must survive a crash in addition to the log (thesis figure 3.1), so that a node votes at
-/// most once in a term.
+/// The state that must survive a crash in addition to the log (thesis figure 3.1), so that a node
+/// votes at most once in a term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The highest term seen.
@@ -86,7 +86,7 @@ pub struct HardState {
     pub vote: Option<NodeId>,
 }
 
-/// Identifies a write of the core: 1, 2, 3 ... within one run of a node.
+/// Identifies a disk write that the consensus core requests: 1, 2, 3 ... within one run of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
@@ -263,7 +263,8 @@ mod tests {
         LogPosition::new(Index(index), Term(term))
     }
 
-    /// Pitfall 24: "more up-to-date" compares terms first, and indexes only within a term.
+    /// Pitfall 24 of `docs/raft.md`: "more up-to-date" compares terms first, and indexes only
+    /// within a term.
     #[test]
     fn pitfall_24_positions_compare_by_term_first() {
         assert!(at(9, 2) < at(1, 3));

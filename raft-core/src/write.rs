@@ -1,5 +1,6 @@
-//! The types that consensus and storage share: what has to be made durable, and what a disk
-//! contains when a node starts. Consensus and storage do not know each other.
+//! The types that consensus and storage share: the writes that have to be made durable, and the
+//! state that a node finds on its disk when it starts. Consensus and storage do not know each
+//! other.
 
 use bytes::Bytes;
 
@@ -55,7 +56,8 @@ pub struct SnapshotMeta {
     pub position: LogPosition,
     /// The membership in force at that entry.
     pub membership: Membership,
-    /// Length of its body: what is sent to a follower, and what chunk offsets count.
+    /// The length of the body, which is the part of the file that is sent to followers. Chunk
+    /// offsets are relative to the body.
     pub body_bytes: u64,
     /// A 64-bit digest of the body (XXH64, seed 0).
     pub digest: u64,
@@ -66,7 +68,7 @@ pub struct SnapshotMeta {
 pub struct Recovered {
     /// Term and vote.
     pub hard_state: HardState,
-    /// The newest marked snapshot that can be read.
+    /// The newest readable snapshot that has a mark in the log.
     pub snapshot: Option<SnapshotMeta>,
     /// The position before the first of `entries`: `0@0`, or the last entry that was removed from
     /// the log because a snapshot covers it. Never above the position of `snapshot`.

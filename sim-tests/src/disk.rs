@@ -1,9 +1,9 @@
 //! A machine's disk: raft-core's simulated disk, how long its calls take, and wrong files on it.
 //!
 //! A wrong file replaces the correct one for a while, as if an operator had restored the
-//! wrong backup. `wrong_files` makes its bytes. This module replaces the file, durably, while
-//! no process runs on the disk. Only fully synced files are replaced, so a crash cannot change what
-//! the original file contains.
+//! wrong backup. The module `wrong_files` generates the wrong contents. This module replaces the
+//! file, durably, while no process runs on the disk. Only fully synced files are replaced, so a
+//! crash cannot change what the original file contains.
 //!
 //! The processes on an encrypted disk encrypt their files. Everything that happens to the disk,
 //! such as crashes and damage, happens to the encrypted files.
@@ -46,10 +46,10 @@ struct DiskExtras {
 /// A file that was replaced by a wrong one.
 struct ReplacedFile {
     path: String,
-    /// As they were stored.
+    /// The original file as it was stored (encrypted, if the disk is).
     original_bytes: Vec<u8>,
     wrong: WrongFile,
-    /// As a process sees them.
+    /// The wrong file as a process sees it (decrypted).
     wrong_bytes: Vec<u8>,
 }
 
@@ -60,7 +60,7 @@ pub struct WrongFile {
     pub fault: usize,
     /// The kind of file.
     pub kind: FileKind,
-    /// What is wrong with it.
+    /// Where the file came from, for example another cluster or a newer program.
     pub origin: Origin,
 }
 
@@ -109,7 +109,7 @@ impl MachineDisk {
         Some(if is_encrypted { decrypt_file(SECRET, &stored) } else { stored })
     }
 
-    /// `None` if the disk is not encrypted.
+    /// Draws a random salt. Returns `None` if the disk is not encrypted.
     fn new_salt(&self) -> Option<[u8; 32]> {
         let mut extras = self.extras();
         let salts = extras.salts.as_mut()?;
@@ -118,7 +118,8 @@ impl MachineDisk {
         Some(salt)
     }
 
-    /// Makes an operation fail after `after` others of its kind. Crashes do not disarm this fault.
+    /// Lets `after` operations of the kind in `error` succeed, and makes the next such operation
+    /// fail. The fault stays armed across crashes.
     pub fn inject(&self, error: DiskError, after: u32) {
         let nth = u64::from(after) + 1;
         match error {
@@ -226,8 +227,8 @@ impl Deref for MachineDisk {
 }
 
 impl WrongFile {
-    /// Whether a start has to refuse it. Only a snapshot that contradicts itself may be ignored
-    /// instead, if an older snapshot and the log are there.
+    /// Whether a node has to refuse to start with this file. Only a snapshot that contradicts
+    /// itself may be ignored instead, if an older snapshot and the log are there.
     pub fn must_be_refused(&self) -> bool {
         self.kind != FileKind::Snapshot || self.origin != Origin::BuggyProgram
     }

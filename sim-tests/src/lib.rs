@@ -5,7 +5,8 @@
 //! seed -> plan -> world -> trace events -> observers: checkers, transcript, HTML page, marks
 //! ```
 //!
-//! Each module may use only those above it in this list (`tests/layers.rs` checks that):
+//! Marks are rare situations that some run must reach. Each module may use only the modules above
+//! it in this list (`tests/layers.rs` checks that):
 //!
 //! | module | contents |
 //! |---|---|

@@ -40,8 +40,9 @@ struct Args {
     /// Begins no new seeds after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
-    /// Begins this many of the seeds even after `--seconds`. Also fails if one of the marks was
-    /// never hit (see `--marks`), or if fewer than half of the seeds committed 100 entries.
+    /// Runs at least this many of the seeds, even if that takes longer than `--seconds`. Also fails
+    /// if one of the marks was never hit (see `--marks`), or if fewer than half of the seeds
+    /// committed 100 entries.
     #[arg(long)]
     at_least: Option<u64>,
     /// Runs this plan.
@@ -50,7 +51,8 @@ struct Args {
     /// Prints the plan of the seed and does not run it.
     #[arg(long, requires = "seed")]
     show: bool,
-    /// Prints everything that happens in a run. With many seeds, the text is made, but not printed.
+    /// Prints everything that happens in a run. With many seeds, the trace is generated but not
+    /// printed.
     #[arg(long)]
     trace: bool,
     /// Writes the run as an HTML page to this file. Needs a seed or a plan.
@@ -82,7 +84,7 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let runs_one_plan = args.seed.is_some() || args.plan.is_some();
     if !runs_one_plan {
-        // The report names each panic as a broken rule, with its seed and plan.
+        // Silence panics: the report lists each one as a broken rule, with its seed and plan.
         std::panic::set_hook(Box::new(|_| {}));
     }
     if args.trace {
@@ -154,7 +156,7 @@ const SHRINK_MAX: Duration = Duration::from_secs(55);
 
 /// Shrinks a plan and writes the smaller one to a file. Returns whether the plan broke no rule.
 fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Error>> {
-    // Many of the smaller plans may panic. Only the final violation is reported.
+    // Silence panics: many of the smaller plans may panic, and only the final violation matters.
     std::panic::set_hook(Box::new(|_| {}));
     let began = Instant::now();
     let run = |plan: &Plan| {
@@ -265,8 +267,8 @@ fn thread_cpu() -> Duration {
     Duration::new(spent.tv_sec as u64, spent.tv_nsec as u32)
 }
 
-/// A first seed derived from the current time. Sets of up to 1,000 seeds that begin in different
-/// milliseconds have no seed in common. To keep the numbers short, they begin again after 11 days.
+/// A first seed derived from the current time. Each millisecond has its own range of 1,000 seeds.
+/// To keep the numbers short, they wrap around after 11 days.
 fn fresh_seed() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |it| it.as_millis() as u64 % 1_000_000_000 * 1_000)
@@ -276,7 +278,7 @@ fn fresh_seed() -> u64 {
 mod tests {
     use super::*;
 
-    /// They were ignored when many seeds were run.
+    /// Regression: `--html` and `--shrink` used to be silently ignored when many seeds were run.
     #[test]
     fn a_page_and_a_smaller_plan_need_a_single_run() {
         let is_valid = |args: &str| Args::try_parse_from(args.split(' ')).is_ok();

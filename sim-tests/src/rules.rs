@@ -1,7 +1,7 @@
 //! The rules that every run has to keep, and the report of a broken one.
 
-/// Defines an enum in which the comment on each variant is also its description in reports, so it
-/// begins with a lowercase letter.
+/// Defines an enum in which the comment on each variant is also printed as its description in
+/// reports. That is why those comments begin with a lowercase letter.
 macro_rules! described_enum {
     (
         $(#[$about:meta])+ pub enum $type:ident;
@@ -14,10 +14,10 @@ macro_rules! described_enum {
         }
 
         impl $type {
-            /// All of them.
+            /// All variants.
             pub const ALL: &'static [$type] = &[$($type::$name,)*];
 
-            /// Its description.
+            /// The description of this variant.
             pub fn what(self) -> &'static str {
                 match self {
                     $($type::$name => concat!($($doc),+).trim_ascii(),)*
@@ -29,7 +29,8 @@ macro_rules! described_enum {
 pub(crate) use described_enum;
 
 described_enum! {
-    /// A rule. I18 is reserved for moving keys between clusters, which does not exist yet.
+    /// A rule. "I" stands for invariant. I18 is reserved for moving keys between clusters, which
+    /// does not exist yet.
     pub enum Rule;
 
     /// at most one leader in a term
@@ -105,7 +106,7 @@ described_enum! {
 /// A broken rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The rule. Shrinking keeps it the same.
+    /// The rule. When a failing plan is shrunk, the smaller plan must break the same rule.
     pub rule: Rule,
     /// What was observed instead.
     pub what: String,

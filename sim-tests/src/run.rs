@@ -27,7 +27,7 @@ pub fn run<A: Checked>(plan: Plan) -> RunSummary {
 }
 
 /// Runs the plan as [`run`] does, and lets every node describe its decisions as text, which is not
-/// printed. The result has to be the same.
+/// printed. This must not change the result of the run.
 pub fn run_with_notes<A: Checked>(plan: Plan) -> RunSummary {
     traced_world::<A>(plan).run()
 }
@@ -39,8 +39,8 @@ pub fn run_with_transcript<A: Checked>(plan: Plan) -> RunSummary {
     world.run()
 }
 
-/// Runs the plan as [`run`] does, and also returns an HTML page that shows the run. `name` is its
-/// title.
+/// Runs the plan as [`run`] does, and also returns an HTML page that shows the run. `name` is the
+/// page's title.
 pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String) {
     let mut page = Page::new(name, &plan);
     let mut world = traced_world::<A>(plan);
@@ -50,7 +50,8 @@ pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String)
     (summary, html)
 }
 
-/// A world with all observers that check rules or collect marks.
+/// A world with all observers that check rules or collect coverage marks (rare situations that some
+/// run must reach).
 fn world<A: Checked>(plan: Plan) -> World<A> {
     let mut world = World::new(plan);
     world.add_observer(Box::new(Invariants::default()));
@@ -59,7 +60,7 @@ fn world<A: Checked>(plan: Plan) -> World<A> {
     world
 }
 
-/// The same world, with nodes that describe their decisions.
+/// Like `world`, but the nodes also describe their decisions as text.
 fn traced_world<A: Checked>(plan: Plan) -> World<A> {
     let mut world = world(plan);
     world.trace();

@@ -16,7 +16,7 @@ fn fixed_seeds_pass() {
     #[expect(clippy::disallowed_methods, reason = "limits the number of seeds, not what they do")]
     let began = Instant::now();
     for seed in 0..100 {
-        // Even a slow machine runs five.
+        // Run at least five seeds, even on a slow machine.
         if 5 <= seed && time_max <= began.elapsed() {
             break;
         }

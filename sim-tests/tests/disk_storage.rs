@@ -1,5 +1,5 @@
-//! The real storage code on the simulated disk. Acknowledged data survives all crashes and disk
-//! errors, and damaged data is reported unless it is not needed.
+//! Tests the real storage code on the simulated disk. Acknowledged data must survive all crashes
+//! and disk errors. Damage must be reported, unless the damaged data is no longer needed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ struct Node {
     running: Option<(DataDir, Storage)>,
     /// Every entry that was written and is not known to be lost, from index 1 on.
     entries: Vec<Entry>,
-    /// How many of them were acknowledged.
+    /// How many of `entries` were acknowledged.
     acknowledged: usize,
     /// The newest hard state that was acknowledged.
     hard_state: HardState,
@@ -42,8 +42,9 @@ struct Node {
 }
 
 impl Node {
-    /// A node that encrypts its files in a third of the cases. The tests derive other choices from the
-    /// seed modulo 24.
+    /// Creates a node, which encrypts its files for a third of the seeds. That choice uses
+    /// `seed / 24`, so that it is independent of the choices that the tests derive from
+    /// `seed % 24`.
     fn new(seed: u64) -> Node {
         Node::on(MachineDisk::new(seed, seed / 24 % 3 == 1), seed)
     }
@@ -130,7 +131,8 @@ impl Node {
         self.entries.truncate(last);
         self.acknowledged = last;
         (self.hard_state, self.written_hard_state) = (*hard_state, *hard_state);
-        // If the mark of the newest snapshot was lost, that snapshot is taken again.
+        // If the log record that registers the newest snapshot (its mark) was lost, the node takes
+        // that snapshot again.
         self.snapshot = snapshot.as_ref().map_or(LogPosition::ORIGIN, |meta| meta.position);
     }
 
@@ -176,7 +178,7 @@ impl Node {
         let write = Write { id, snapshots, hard_state, truncate_from: None, entries };
         let written = match self.storage().write(std::slice::from_ref(&write)) {
             Err(StorageError::NoSpace { .. }) => {
-                // There is room again, and the same write has to succeed.
+                // Free the disk. The same write must then succeed.
                 self.disk.set_full(false);
                 self.storage().write(&[write])
             }
@@ -307,9 +309,9 @@ fn damage_is_reported_or_does_no_harm() {
         (0..before).for_each(|_| node.act().unwrap());
         let Some(damaged_file) = node.disk.rot(rots[rot_at], kinds[kind_at]) else { continue };
         damaged_files[rot_at][kind_at] += 1;
-        // The running process notices the damage only if it wants to remove a file that is gone.
-        // Often it writes nothing more, so that the last batch stays the last: damage to that batch
-        // must not look as if it was never written.
+        // The running process notices the damage only if it tries to remove a file that is gone. In
+        // 70% of the runs, write nothing more, so that a damaged last batch stays last: recovery
+        // must not mistake it for a batch that was never written.
         let after = if node.rng.chance(700_000) { 0 } else { node.rng.below(20) };
         for _ in 0..after {
             if let Err(error) = node.act() {
@@ -330,8 +332,8 @@ fn damage_is_reported_or_does_no_harm() {
     }
     for (rot_at, rot) in rots.iter().enumerate() {
         for (kind_at, kind) in kinds.iter().enumerate() {
-            // Damage does no harm to a file that was removed since, or to a snapshot if there is an
-            // older one.
+            // Not all damage is reported: it is harmless in a file that was removed since, or in a
+            // snapshot if an older snapshot exists.
             let (reported, damaged_files) =
                 (reported[rot_at][kind_at], damaged_files[rot_at][kind_at]);
             let reported_min = if *kind == FileKind::Snapshot { 0 } else { damaged_files / 4 };
@@ -345,8 +347,9 @@ fn damage_is_reported_or_does_no_harm() {
     assert_eq!(reported[gone][2], damaged_files[gone][2], "a lost META is always noticed");
 }
 
-/// A start refuses a wrong file with the right error, or ignores it, and does not change it. After
-/// the original file is restored, the node starts again.
+/// On startup, a node either refuses a wrong file (of another node or cluster, of a newer format,
+/// or self-contradictory) with the right error, or ignores it. It never changes the file. After the
+/// original file is restored, the node starts again.
 #[test]
 fn wrong_files_are_refused_and_not_changed() {
     let (mut refused, mut ignored) = (0, 0);
@@ -437,7 +440,7 @@ fn each_kind_of_rot_changes_only_data_whose_loss_can_be_noticed() {
         assert_eq!(
             node.disk.durable_image().contents(&damaged_file.path).unwrap(),
             after,
-            "durably"
+            "the damage is durable"
         );
         if rot == Rot::Cut {
             assert_eq!(after.len() as u64, damaged_file.offset);

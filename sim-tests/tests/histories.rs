@@ -1,4 +1,5 @@
-//! Checker B's search on histories recorded from real systems, whose verdicts are known.
+//! Runs the linearizability search of the black-box checker on histories that were recorded from
+//! real systems and whose verdicts are known.
 //!
 //! The recordings are not part of the project. The test searches for them beside the workspace, in
 //! `../shared/histories`, and is skipped if they are missing.
@@ -12,7 +13,8 @@ use std::path::{Path, PathBuf};
 
 use sim_tests::kv::linearizability::{Call, Model, SearchResult, Verdict, search};
 
-/// Far more than any of the recordings needs (about 21,000 steps), but only about a second of work.
+/// The step limit of the search. It is far more than any recording needs (about 21,000 steps), but
+/// takes only about a second to reach.
 const STEPS_MAX: u64 = 1_000_000;
 
 #[test]
@@ -41,14 +43,16 @@ fn every_recorded_history_gets_its_known_verdict() {
     println!("{} histories; the hardest took {} steps: {}", verdicts.len(), hardest.0, hardest.1);
 }
 
-/// The recordings, beside the workspace or beside the checkout it is a worktree of.
+/// Finds the recordings: `shared/histories` in the nearest directory above the workspace that has
+/// them.
 fn folder() -> Option<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent()?;
     let mut above = workspace.ancestors().skip(1).map(|it| it.join("shared/histories"));
     above.find(|it| it.join("expected.json").is_file())
 }
 
-/// The verdicts in `expected.json`, and those in file names.
+/// Whether each history is linearizable, according to `expected.json` or to its file name
+/// (`-ok.txt`, `-bad.txt`).
 fn verdicts(folder: &Path) -> BTreeMap<String, bool> {
     let json = fs::read_to_string(folder.join("expected.json")).unwrap();
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -64,7 +68,7 @@ fn verdicts(folder: &Path) -> BTreeMap<String, bool> {
     verdicts
 }
 
-/// A register with compare-and-swap by value. `None`: it has no value yet.
+/// A register with compare-and-swap by value. Its state is `None` until the first write.
 struct Register;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -103,7 +107,7 @@ impl Model for Register {
     }
 }
 
-/// Lines of `process :invoke|:ok|:fail|:info :read|:write|:cas value`.
+/// Parses lines of `process :invoke|:ok|:fail|:info :read|:write|:cas value`.
 fn parse_register(text: &str) -> Vec<Call<RegisterOp>> {
     let mut calls: Vec<Call<RegisterOp>> = Vec::new();
     let mut open: BTreeMap<&str, usize> = BTreeMap::new();
@@ -139,7 +143,7 @@ fn parse_register(text: &str) -> Vec<Call<RegisterOp>> {
     for at in timed_out_reads.into_iter().rev() {
         calls.remove(at);
     }
-    // A read that never ended says nothing.
+    // Drop reads that never ended: they have no result to check.
     calls.retain(|call| call.end.is_some() || !matches!(call.op, RegisterOp::Read { .. }));
     calls
 }
@@ -186,7 +190,7 @@ fn check_keys(text: &str) -> SearchResult {
     results.max_by_key(|it| (is_failure(it), it.steps)).expect("a history has keys")
 }
 
-/// Lines of `{:process 9, :type :invoke, :f :append, :key "0", :value "x 9 0 y"}`.
+/// Parses lines of `{:process 9, :type :invoke, :f :append, :key "0", :value "x 9 0 y"}`.
 fn parse_keys(text: &str) -> BTreeMap<String, Vec<Call<TextOp>>> {
     let mut keys: BTreeMap<String, Vec<Call<TextOp>>> = BTreeMap::new();
     let mut open: BTreeMap<&str, (String, usize)> = BTreeMap::new();
@@ -214,7 +218,7 @@ fn parse_keys(text: &str) -> BTreeMap<String, Vec<Call<TextOp>>> {
         }
         assert_eq!(kind, ":ok", "{line}");
         let (key, at) = open.remove(process).expect("a call begins before it ends");
-        let call = &mut keys.get_mut(&key).expect("its key is there")[at];
+        let call = &mut keys.get_mut(&key).expect("an open call has a known key")[at];
         call.end = Some(time as u64);
         if let TextOp::Get { saw } = &mut call.op {
             *saw = value;

@@ -4,14 +4,14 @@
 //! There are three checkers (see `sim_tests::kv`):
 //!
 //! - Checker A (`white_box`) knows the log, and checks all answers.
-//! - Checker B (`black_box`) knows only requests and answers, and searches for an order that explains
-//!   them. It ignores all lists, and reads that may be stale.
+//! - Checker B (`black_box`) knows only requests and answers, and searches for an order that
+//!   explains them. It ignores list requests and stale-level reads.
 //! - `values` checks rule I16: no read returns a value that nobody wrote.
 //!
-//! A also checks rule I12 for each linearizable read as soon as the read ends: it must see every
-//! write that was acknowledged before it began.
+//! Checker A also checks rule I12 as soon as a linearizable read ends: the read must see every
+//! write that was acknowledged before the read began.
 //!
-//! `CHECKERS_TIMES=20 cargo test -p sim-tests --test kv_checkers` runs twenty times as many histories.
+//! `CHECKERS_TIMES=20 cargo test -p sim-tests --test kv_checkers` runs 20 times as many histories.
 
 #![cfg(feature = "kv")]
 
@@ -88,8 +88,7 @@ fn long_histories_need_few_steps_per_operation() {
                 operations_per_transaction: None,
             };
             let history = linearizable_history(&mut Rng::new(seed), shape);
-            let stats =
-                black_box::check(&history, &[], black_box::STEPS_MAX).expect("it is correct");
+            let stats = black_box::check(&history, &[], black_box::STEPS_MAX).expect("B accepts");
             assert!(3_000 < stats.operations, "most operations are searched");
             assert!(
                 stats.steps < steps_per_operation_max * stats.operations,
@@ -99,8 +98,9 @@ fn long_histories_need_few_steps_per_operation() {
     }
 }
 
-/// Most writes of this history have an unknown outcome. Without help, the search would try far too
-/// many combinations of them.
+/// Checker B needs few steps when it is given the order that checker A found in the log. Most
+/// writes in these histories have an unknown outcome, so without that hint the search would try far
+/// too many combinations.
 #[test]
 fn the_order_of_the_log_makes_the_search_short() {
     for seed in 0..20 {
@@ -114,7 +114,7 @@ fn the_order_of_the_log_makes_the_search_short() {
             operations_per_transaction: None,
         };
         let history = linearizable_history(&mut Rng::new(seed), shape);
-        let order = white_box::check(&history).expect("it is correct");
+        let order = white_box::check(&history).expect("A accepts the history");
         let stats = black_box::check(&history, &order, black_box::STEPS_MAX).expect("B agrees");
         assert!(stats.steps <= 2 * stats.operations, "seed {seed}: {stats:?}");
     }
@@ -220,7 +220,8 @@ fn mutate_call(rng: &mut Rng, calls: &mut Vec<Call<Op>>) {
     }
 }
 
-/// Checks that the order has every ended call once, respects the times, and explains all answers.
+/// Checks that `order` contains every ended call exactly once, respects real-time order, and
+/// explains all answers.
 fn assert_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
     use sim_tests::kv::linearizability::Model;
     let mut states = vec![model.initial()];
@@ -239,7 +240,8 @@ fn assert_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
     assert!((0..calls.len()).all(is_in), "every ended call is in the order");
 }
 
-/// A few transactions over two keys with random answers, of which some are possible.
+/// A few transactions over two keys, with random answers. Only some of these histories are
+/// linearizable.
 fn random_transactions(rng: &mut Rng) -> Vec<Call<Op>> {
     let mut calls = Vec::new();
     let mut time = 0;
@@ -369,7 +371,7 @@ fn most_wrong_answers_in_long_histories_are_caught() {
     assert!(changes * 3 / 4 < caught, "only {caught} of {changes} were caught");
 }
 
-/// A linearizable read of a key, and another answer to it.
+/// Picks a linearizable read from the history, and returns its id with an altered answer.
 fn changed_read(rng: &mut Rng, history: &History) -> Option<(OpId, Ending)> {
     let reads: Vec<(OpId, &Bytes, &Answer, LogIndex)> = history
         .operations()
@@ -431,7 +433,7 @@ impl HistoryWriter {
         self.history.applied(Time(1), Index(at).into(), Term(1), &command);
     }
 
-    /// A put that takes effect at index `at` and is answered. Its revision is one more.
+    /// Adds a put that takes effect at index `at` and is answered with revision `at + 1`.
     fn put(&mut self, value: &'static str, at: u64, version: u64) -> OpId {
         let id = self.begin(put(value));
         self.log(at, &put(value));
@@ -593,7 +595,7 @@ fn a_write_carried_out_twice_is_caught() {
     writer.log(2, &put("a"));
     writer.read(record("a", 3, 2), 2);
     writer.assert_both_fail("entry 2 belongs to no operation that may take effect");
-    // The same for a write of unknown outcome.
+    // A write of unknown outcome may also be carried out only once.
     let mut writer = HistoryWriter::default();
     let id = writer.begin(put("a"));
     writer.fail(id, Outcome::Unknown);
@@ -615,7 +617,7 @@ fn a_refused_write_that_was_carried_out_is_caught() {
     assert_eq!(values::check(&writer.history), Ok(()));
     writer.read(record("a", 2, 1), 1);
     writer.assert_both_fail("entry 1 belongs to no operation that may take effect");
-    assert!(values::check(&writer.history).is_err(), "no put can have written it");
+    assert!(values::check(&writer.history).is_err(), "no put can have written the value");
 }
 
 #[test]
@@ -629,7 +631,7 @@ fn a_write_of_unknown_outcome_may_come_late_or_never() {
     writer.log(2, &put("late"));
     writer.read(record("late", 3, 2), 2);
     writer.assert_passes();
-    // After it has taken effect, it stays.
+    // Once the late write has taken effect, a read must not return the older value.
     writer.read(record("a", 2, 1), 2);
     writer.assert_both_fail("the state after 2 gives");
 }
@@ -642,7 +644,7 @@ fn a_read_of_a_value_not_yet_written_is_caught() {
     writer.assert_both_fail(
         "took effect at entry 1, but entry 1 was already answered before it began",
     );
-    assert!(values::check(&writer.history).is_err(), "it was not written yet");
+    assert!(values::check(&writer.history).is_err(), "the value was not written yet");
 
     let mut writer = HistoryWriter::default();
     writer.log(1, &put("a"));
@@ -727,7 +729,7 @@ fn a_wrong_list_is_caught() {
     let mut writer = HistoryWriter::default();
     let id = writer.begin(list());
     writer.answer(id, page(vec![(key(), record("b", 2, 1).unwrap())]), 1);
-    assert!(values::check(&writer.history).is_err(), "nobody wrote it");
+    assert!(values::check(&writer.history).is_err(), "nobody wrote the value");
 }
 
 #[test]
@@ -811,6 +813,6 @@ fn a_lease_that_ends_too_early_is_caught() {
     };
     history_with(1450, 1).assert_passes();
     history_with(1350, 1).assert_only_a_fails("entry 2 ended lease 7");
-    // The end of another term has no effect.
+    // An `End` command from another term has no effect, so the lease does not end early.
     history_with(1350, 2).assert_passes();
 }

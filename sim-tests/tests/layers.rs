@@ -114,7 +114,7 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 20] = [
     ("raft-core/src/config", NOT_DETERMINISTIC),
     ("raft-core/src/codec", NOT_DETERMINISTIC),
     ("raft-core/src/state_machine", NOT_DETERMINISTIC),
-    // It parses addresses with `std::net`.
+    // `bootstrap` may use `std::net`, which it needs to parse addresses.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),
     ("raft-core/src/consensus", NOT_DETERMINISTIC),
     ("raft-core/src/storage", &["std::net", "std::thread", "SystemTime", "HashMap", "HashSet"]),
@@ -184,8 +184,8 @@ fn only_events_use_the_simulated_world() {
     }
 }
 
-/// A front translates requests of clients to requests of `kv-service`. It never contacts a peer
-/// itself.
+/// A front (a client API, such as HTTP or etcd) translates client requests to `kv-service`
+/// requests. It never contacts a peer itself.
 #[test]
 fn fronts_use_neither_each_other_nor_the_transport() {
     let fronts = root().join("kv-daemon/src/front");
@@ -287,7 +287,7 @@ fn root() -> PathBuf {
 }
 
 impl Layers {
-    /// The longest listed name that a module begins with, and its layer.
+    /// The longest listed module name that is a prefix of `module`, and its layer.
     fn of(&self, module: &str) -> Option<(&'static str, u8)> {
         let begins = |name: &str| {
             module.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -323,7 +323,8 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The names in the code of a file without comments and unit tests, which may use any name.
+/// The names in a file's code, one per line. Comments and unit tests are left out, because they may
+/// use any name.
 fn names_of(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap();
     let text = text.split("\nmod tests {").next().unwrap_or_default();
@@ -335,7 +336,8 @@ fn names_of(file: &Path) -> String {
 /// `a::{b, c::d}` is `a::b` and `a::c::d`.
 fn names_in(code: &str) -> String {
     let (mut names, mut name) = (String::new(), String::new());
-    // The paths before the braces that are open; empty if they are not those of an import.
+    // For each open brace: the path before it (`a::` in `a::{b}`), or an empty string if the brace
+    // does not start an import list.
     let mut paths: Vec<String> = Vec::new();
     for c in code.chars() {
         if c.is_alphanumeric() || "_:".contains(c) {
@@ -369,7 +371,7 @@ fn has_word(code: &str, word: &str) -> bool {
     })
 }
 
-/// The modules of the own crate among these names. Paths are cut after two names.
+/// The modules that the `crate::` paths among `names` refer to, each cut to its first two segments.
 fn used_modules(names: &str) -> Vec<String> {
     let paths = names.lines().filter_map(|name| name.strip_prefix("crate::"));
     paths.map(|path| path.split("::").take(2).collect::<Vec<_>>().join("::")).collect()

@@ -1,16 +1,16 @@
 //! CARP v1.0 as published: draft-vinod-carp-v1-03 (Valloppillil and Ross, 1998), bit for bit.
 //!
-//! It is here for comparison, and for programs that still use it. This store does *not* place its
-//! keys by the draft. In the draft, the owner depends only on the low ten bits of the key's hash,
-//! so the load is uneven, and changing a load factor moves more keys than necessary (see
-//! `docs/carp.md`). If the best member is down, the draft sends requests to the second-best. That
-//! is fine for a cache, but not for a store.
+//! This module exists for comparison, and for programs that still use the draft. This store does
+//! *not* place its keys by the draft. In the draft, the owner depends only on the low ten bits of
+//! the key's hash, so the load is uneven, and changing a load factor moves more keys than necessary
+//! (see `docs/carp.md`). If the member with the highest score is down, the draft sends requests to
+//! the runner-up. That is fine for a cache, but not for a store.
 //!
-//! Where the draft leaves a choice, this implementation decides: bytes are unsigned; names are
-//! compared in lower case (ASCII); a tie goes to the lower name in byte order; real numbers are
-//! `f64`.
+//! Where the draft leaves details open, this implementation chooses as follows: bytes are unsigned;
+//! names are compared in lower case (ASCII); a tie goes to the lower name in byte order; real
+//! numbers are `f64`.
 //!
-//! [`table`] is the text form: the Proxy Array Membership Table.
+//! [`table`] reads and writes the draft's text format, the Proxy Array Membership Table.
 
 pub mod table;
 
@@ -19,7 +19,7 @@ use std::fmt;
 
 pub use table::{MembershipTable, TableError, TableMember};
 
-/// The factor in the hash of a member and in the combined hash. The draft writes the product as
+/// The constant that `member_hash` and `combine` multiply by. The draft writes the product as
 /// `h + h * 0x62531965`.
 const FACTOR: u32 = 0x6253_1966;
 
@@ -47,11 +47,13 @@ pub fn combine(key_hash: u32, member_hash: u32) -> u32 {
     (key_hash ^ member_hash).wrapping_mul(FACTOR).rotate_left(21)
 }
 
-/// The load factor multipliers (draft 3.4) for load factors of 1 or more, in the order given.
+/// The load factor multipliers (draft 3.4) for the given load factors, in the same order. A load
+/// factor is the draft's term for a member's weight.
 ///
 /// The scores of a member are spread evenly from 0 to its multiplier (times 2^32). With these
-/// multipliers, each member wins a share of the keys proportional to its load factor. Equal load
-/// factors give 1 each, and the product of all multipliers is 1. Asserts that no load factor is 0.
+/// multipliers, each member wins a share of the keys proportional to its load factor. If all load
+/// factors are equal, each multiplier is 1. The product of the multipliers is always 1. Asserts
+/// that no load factor is 0.
 pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
     assert!(load_factors.iter().all(|load| 1 <= *load), "load factors begin at 1");
     let total: f64 = load_factors.iter().map(|load| f64::from(*load)).sum();
@@ -76,7 +78,7 @@ pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
 pub enum DraftError {
     /// The list is empty.
     NoMembers,
-    /// More than [`MEMBERS_MAX`].
+    /// There are more than [`MEMBERS_MAX`] members.
     TooManyMembers,
     /// Two names are equal once they are in lower case.
     DuplicateMember(String),
@@ -117,7 +119,7 @@ impl DraftMember {
     }
 }
 
-/// A proxy array that routes according to the draft.
+/// A proxy array (the draft's term for a group of cache servers) that routes keys to its members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProxyArray {
     members: Vec<DraftMember>,
@@ -170,7 +172,7 @@ impl ProxyArray {
         self.members
             .iter()
             .min_by(|a, b| better_first(hash, a, b))
-            .expect("an array of the draft has a member")
+            .expect("`new` rejects an empty list of members")
     }
 
     /// All members, best first. The draft sends a request to the second one if the first is down.

@@ -11,14 +11,14 @@
 //! name address port url agent seconds-in-state UP|DOWN load-factor cache-megabytes
 //! ```
 //!
-//! Lines end in CR LF; a bare LF is accepted too. Reading a table that was written here gives the
-//! same table.
+//! Lines end in CR LF; a bare LF is accepted too. Parsing the output of `to_text` gives the
+//! original table.
 
 use std::fmt;
 
 use super::{DraftError, MEMBERS_MAX, ProxyArray};
 
-/// The longest table that is read, in bytes.
+/// The maximum length of a table's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1 << 20;
 
 const VERSION_LINE: &str = "Proxy Array Information/";
@@ -39,7 +39,7 @@ pub struct MembershipTable {
     pub members: Vec<TableMember>,
 }
 
-/// One line of the table. Its texts are not empty and contain no white space.
+/// One member's line in the table. The string fields must be non-empty and contain no white space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableMember {
     /// The name that is hashed.
@@ -56,7 +56,7 @@ pub struct TableMember {
     pub state_time_s: u32,
     /// Whether it is up.
     pub up: bool,
-    /// Its load factor, from 1.
+    /// Its load factor (relative weight), at least 1.
     pub load_factor: u32,
     /// The size of its cache, in megabytes; informational.
     pub cache_mb: u32,
@@ -75,7 +75,7 @@ pub enum TableError {
     Version(String),
     /// The text ends too early.
     MissingLine {
-        /// The missing line.
+        /// The number of the missing line.
         line: usize,
     },
     /// A field is missing, or does not have the form that the draft requires.
@@ -85,16 +85,17 @@ pub enum TableError {
         /// The field.
         field: &'static str,
     },
-    /// The line contains something else.
+    /// A line has unexpected content.
     Expected {
-        /// Its number, from 1.
+        /// The line number.
         line: usize,
-        /// What it should contain there.
+        /// A description of the expected content.
         what: &'static str,
     },
     /// More members than an array may have.
     TooManyMembers,
-    /// This field cannot be written: it is empty or zero, or white space would end it.
+    /// This field cannot be written: it is empty or zero, or has white space that breaks the
+    /// format.
     Unwritable(&'static str),
 }
 
@@ -173,7 +174,7 @@ impl MembershipTable {
     /// Writes the table.
     ///
     /// # Errors
-    /// The table is too long, or could not be read again.
+    /// The table is too large, or has a field that `parse` could not read back.
     pub fn to_text(&self) -> Result<String, TableError> {
         let name = &self.array_name;
         if name.trim() != name || name.contains(['\r', '\n']) {
@@ -210,8 +211,8 @@ impl MembershipTable {
         Ok(text)
     }
 
-    /// The array of these members, which routes keys. Members that are down keep their keys: if a
-    /// member does not answer, the caller tries the next one in [`ProxyArray::rank`].
+    /// Builds the `ProxyArray` that routes keys to these members. Members that are down keep their
+    /// keys: if a member does not answer, the caller tries the next one in [`ProxyArray::rank`].
     pub fn to_array(&self) -> Result<ProxyArray, DraftError> {
         let members: Vec<(&str, u32)> =
             self.members.iter().map(|member| (member.name.as_str(), member.load_factor)).collect();

@@ -1,19 +1,19 @@
-//! Accepts some command lines of similar programs, by translating them to those of `kv`.
+//! Accepts some command lines of similar programs, by translating them to the syntax of `kv`.
 
 use std::ffi::OsString;
 
 /// Translates the arguments after the name of the program:
 ///
-/// - `put -k K -v V` is `put K V`, and so on for `get` and `delete`;
-/// - `join-cluster` is `serve`;
-/// - `--timeout 10` means seconds.
+/// - `put -k K -v V` becomes `put K V`, and likewise for `get` and `delete`;
+/// - `join-cluster` becomes `serve`;
+/// - `--timeout 10` becomes `--timeout 10s`.
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
-    let mut has_keys = false;
+    let mut is_key_command = false;
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match argument.to_str() {
-            // What follows belongs to another program.
+            // The arguments after `--` belong to another program: pass them on unchanged.
             Some("--") => {
                 translated.push(argument);
                 translated.extend(arguments);
@@ -21,10 +21,10 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
             }
             Some("join-cluster") if translated.is_empty() => translated.push("serve".into()),
             Some("put" | "get" | "delete") => {
-                has_keys = true;
+                is_key_command = true;
                 translated.push(argument);
             }
-            Some("-k" | "--key" | "-v" | "--value") if has_keys => {
+            Some("-k" | "--key" | "-v" | "--value") if is_key_command => {
                 translated.extend(arguments.next())
             }
             Some("--timeout") => {

@@ -1,5 +1,5 @@
-//! The command line of `kv`: the commands, and the options that all of them take. The other files
-//! in `args/` have the arguments of the commands.
+//! The command line of `kv`: the commands, and the options that all of them take. The files in
+//! `args/` define the arguments of each command.
 
 mod admin;
 mod dev;
@@ -49,7 +49,7 @@ pub struct Args {
     pub command: Command,
 }
 
-/// An API of the servers.
+/// Which of the servers' two APIs to use.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Protocol {
     /// The API of raft-kv
@@ -77,12 +77,12 @@ pub struct GlobalArgs {
     #[arg(short = 'p', value_name = "PORT", global = true)]
     pub local_port: Option<u16>,
 
-    /// The token that says who you are, if the servers require one. Better set KV_TOKEN, because
-    /// other users of this machine can see the arguments
+    /// The token that says who you are, if the servers require one. Prefer KV_TOKEN, because other
+    /// users of this machine can see the arguments
     #[arg(long, env = "KV_TOKEN", hide_env_values = true, value_name = "TOKEN", global = true)]
     pub token: Option<String>,
 
-    /// The authority of the servers' certificates [default: those that this machine trusts]
+    /// The CA that signed the servers' certificates [default: the CAs that this machine trusts]
     #[arg(long, env = "KV_CA", value_name = "FILE", global = true)]
     pub ca: Option<PathBuf>,
 
@@ -90,11 +90,11 @@ pub struct GlobalArgs {
     #[arg(long, env = "KV_CERT", value_name = "FILE", requires = "cert_key", global = true)]
     pub cert: Option<PathBuf>,
 
-    /// Its private key
+    /// The private key for --cert
     #[arg(long, env = "KV_CERT_KEY", value_name = "FILE", requires = "cert", global = true)]
     pub cert_key: Option<PathBuf>,
 
-    /// How keys are put, read, deleted and listed. All other requests use HTTP
+    /// The API used to put, read, delete and list keys. All other requests use HTTP
     #[arg(long, value_enum, default_value_t = Protocol::Http, global = true)]
     pub protocol: Protocol,
 

@@ -15,7 +15,7 @@ use crate::exit::CliError;
 use crate::output;
 use crate::session::Session;
 
-/// A shorter interval between two backups is a mistake.
+/// The minimum for `--every`. A shorter interval is rejected as a likely mistake.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
@@ -33,7 +33,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         return Err(CliError::usage("--every needs a directory"));
     }
     let clusters = clusters(session).await;
-    // A device or a pipe is written to, and not replaced.
+    // Write directly to a device or a pipe, instead of renaming a temporary file over it.
     let is_special = existing.is_some_and(|it| !it.is_file() && !it.is_dir());
     if 1 < clusters.len() && (is_special || file.as_os_str() == "-") {
         let count = clusters.len();
@@ -58,7 +58,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    // If the name is a link, its target is replaced, and not the link.
+    // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
     let file = fs::canonicalize(&file).unwrap_or(file);
     let Some(every) = args.every else {
         for cluster in &clusters {
@@ -75,7 +75,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         for cluster in &clusters {
             let name = cluster.name.as_ref().filter(|_| 1 < clusters.len());
             let dir = name.map_or_else(|| file.clone(), |name| file.join(name));
-            // After an error, the next one may succeed.
+            // Keep going after an error: the next backup may succeed.
             if let Err(error) = write_into(session, cluster, &dir, args.keep.into()).await {
                 error.print();
             }
@@ -92,17 +92,17 @@ async fn write_into(
     keep: usize,
 ) -> Result<(), CliError> {
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
-    // Another process may write backups to the same directory.
+    // The name includes the process id, because another process may use the same directory.
     let unfinished = dir.join(format!("new-{}", std::process::id()));
     let info = write(session, cluster, &unfinished).await?;
-    // The names sort by time.
+    // The timestamp is zero-padded, so that sorting by name sorts by time.
     let path = dir.join(format!("{:010}-{}.backup", info.created, info.revision));
     fs::rename(&unfinished, &path).map_err(|error| CliError::file(&path, error))?;
     print(session, &path, &info)?;
     remove_old(dir, keep)
 }
 
-/// Writes a backup to another name, and renames it once it is complete and checked.
+/// Writes a backup to a temporary file, verifies it, and then renames it to `path`.
 async fn write(session: &Session, cluster: &Cluster, path: &Path) -> Result<BackupInfo, CliError> {
     let mut name = path.file_name().ok_or_else(|| CliError::usage("name a file"))?.to_owned();
     name.push(format!(".{}.part", std::process::id()));
@@ -143,7 +143,7 @@ fn check(path: &Path) -> Result<BackupInfo, CliError> {
 fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
     let entries = fs::read_dir(dir).map_err(|error| CliError::file(dir, error))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut backups: Vec<PathBuf> = paths.filter(|path| is_numbered(path)).collect();
+    let mut backups: Vec<PathBuf> = paths.filter(|path| is_periodic_backup(path)).collect();
     backups.sort();
     let old = backups.len().saturating_sub(keep);
     for path in &backups[..old] {
@@ -152,8 +152,9 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether the file has a name that [`write_into`] gives. Others are never removed.
-fn is_numbered(path: &Path) -> bool {
+/// Whether the file is named `TIME-REVISION.backup`, like the files that [`write_into`] creates.
+/// `remove_old` leaves all other files alone.
+fn is_periodic_backup(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let numbers = name.and_then(|name| name.strip_suffix(".backup")?.split_once('-'));
     numbers.is_some_and(|(time, revision)| {
@@ -187,7 +188,7 @@ mod tests {
         for file in ["-", "/dev/null", "Cargo.toml"] {
             let args = Args::parse_from(["kv", "backup", file, "--every", "1h"]);
             let session = Session::new(&args.global, 1).unwrap();
-            let Command::Backup(args) = args.command else { unreachable!("it is a backup") };
+            let Command::Backup(args) = args.command else { unreachable!("parsed `kv backup`") };
             let refused = runtime.block_on(run(&session, args)).unwrap_err();
             assert_eq!(refused.code, USAGE, "{file}: {refused:?}");
         }

@@ -1,5 +1,5 @@
 //! `kv check` and `kv doctor`: whether all replicas hold the same data, whether the servers are
-//! fast enough, and what an administrator should look at.
+//! fast enough, and which problems need an administrator's attention.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,12 +17,12 @@ use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table, counted, field};
 use crate::session::Session;
 
-/// How long 99 % of the writes of `kv check perf` may take. A cluster on SSDs needs a fraction of
-/// that.
+/// The highest p99 write latency that `kv check perf` accepts. A cluster on SSDs needs a fraction
+/// of that.
 const P99_MAX: Duration = Duration::from_millis(50);
 
-/// The keys that `kv check perf` writes begin with this. It deletes all of them, so nobody else may
-/// use them.
+/// The keys that `kv check perf` writes begin with this prefix. The command deletes every key with
+/// the prefix afterwards, so applications must not use it.
 const PERF_PREFIX: &str = "kv-check-perf/";
 
 pub async fn run(session: &Session, command: CheckCommand) -> Result<(), CliError> {
@@ -32,16 +32,17 @@ pub async fn run(session: &Session, command: CheckCommand) -> Result<(), CliErro
     }
 }
 
-/// Compares the digests of all members of each cluster after the same entry of the log. In the JSON
-/// output, `equal` is null if no difference was found but a digest is missing.
+/// Checks that all members of each cluster have the same digest (a hash of their data) at the same
+/// log index. In the JSON output, `equal` is null if no difference was found but a digest is
+/// missing.
 async fn consistency(session: &Session) -> Result<(), CliError> {
     let mut table = Table::new(&["cluster", "member", ">index", ">revision", "digest"]);
-    let (mut found, mut wrong, mut differs) = (Vec::new(), Vec::new(), false);
+    let (mut found, mut problems, mut differs) = (Vec::new(), Vec::new(), false);
     for cluster in clusters(session).await {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         let members = members(session, &cluster).await.map_err(CliError::no_server)?;
-        let begun = begin_digest(session, &members).await.map_err(CliError::no_server)?;
-        let target = format!("/cluster/digest?index={begun}");
+        let index = begin_digest(session, &members).await.map_err(CliError::no_server)?;
+        let target = format!("/cluster/digest?index={index}");
         let ask = async |server: &ServerUrl| get_json(&session.client, server, &target).await;
         let answers = join_all(members.iter().map(|(_, server)| ask(server))).await;
         let mut digests = Vec::new();
@@ -49,7 +50,7 @@ async fn consistency(session: &Session) -> Result<(), CliError> {
             let (shown, digest) = match answer {
                 Ok(digest) => (digest.clone(), field(&digest["digest"])),
                 Err(why) => {
-                    wrong.push(format!("there is no digest of {member}: {why}"));
+                    problems.push(format!("there is no digest of {member}: {why}"));
                     (Value::Null, why)
                 }
             };
@@ -66,14 +67,14 @@ async fn consistency(session: &Session) -> Result<(), CliError> {
             differs = true;
             let cluster =
                 cluster.name.map_or_else(String::new, |name| format!(" of cluster {name}"));
-            wrong.push(format!("the members{cluster} hold different data: please report it"));
+            problems.push(format!("the members{cluster} hold different data: please report it"));
         }
     }
-    let equal = if wrong.is_empty() || differs { Some(!differs) } else { None };
+    let equal = if problems.is_empty() || differs { Some(!differs) } else { None };
     output::print_data(session.format, &table, &json!({ "equal": equal, "members": found }))?;
-    match wrong.is_empty() {
+    match problems.is_empty() {
         true => Ok(()),
-        false => Err(CliError::new(UNHEALTHY, wrong.join("; "))),
+        false => Err(CliError::new(UNHEALTHY, problems.join("; "))),
     }
 }
 
@@ -86,7 +87,7 @@ async fn members(session: &Session, cluster: &Cluster) -> Result<Vec<(String, Se
     Ok(members.iter().filter_map(server).collect())
 }
 
-/// Adds an entry to the log, after which every member computes its digest. Returns its index.
+/// Appends a log entry that makes every member compute its digest. Returns the entry's index.
 async fn begin_digest(session: &Session, members: &[(String, ServerUrl)]) -> Result<u64, String> {
     let servers: Vec<ServerUrl> = members.iter().map(|(_, server)| server.clone()).collect();
     let ask = async |server: &ServerUrl| {
@@ -133,7 +134,7 @@ async fn perf(session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// `kv doctor`: looks for what is wrong or soon will be, and says what to do.
+/// `kv doctor`: reports current and imminent problems, and suggests remedies.
 pub async fn doctor(session: &Session) -> Result<(), CliError> {
     let mut findings = Vec::new();
     let given = &session.client.settings().servers;
@@ -187,8 +188,8 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// What is wrong according to the status that the leader reports, or another node if there is no
-/// leader.
+/// Finds problems in a cluster's status. The status comes from the leader, or from another node if
+/// there is no leader.
 fn examine_cluster(name: &str, status: &Value) -> Vec<String> {
     let mut findings = Vec::new();
     if status["leader"].is_null() {
@@ -220,7 +221,7 @@ fn examine_cluster(name: &str, status: &Value) -> Vec<String> {
     findings
 }
 
-/// What a node says about itself.
+/// Finds problems in a node's `/health` and `/metrics`.
 async fn examine_node(session: &Session, server: &ServerUrl) -> Vec<String> {
     let reply = match session.client.request_from(server, Call::get("/health")).await {
         Ok(reply) => reply,
@@ -231,7 +232,7 @@ async fn examine_node(session: &Session, server: &ServerUrl) -> Vec<String> {
     match health["status"].as_str() {
         Some("ok") => {}
         Some(status) => findings.push(status.to_owned()),
-        // For example, the node wants another token.
+        // For example, the node rejected our token.
         None => return vec![problem(&reply).to_string()],
     }
     findings.extend(health["warning"].as_str().map(str::to_owned));

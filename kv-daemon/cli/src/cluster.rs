@@ -78,7 +78,7 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     }
 }
 
-/// Checks the known servers of a cluster, and then those of its members that are not among them.
+/// Checks the known servers of a cluster, and then any other members that its status lists.
 async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
     let check = async |server: ServerUrl| {
         let reply = session.client.request_from(&server, Call::get("/health")).await;
@@ -148,7 +148,8 @@ pub fn check_status(status: &Value) -> Result<(), String> {
     }
 }
 
-/// The leader of a cluster and how many more nodes may fail, or why there is no leader.
+/// A one-line summary: the leader and how many more node failures the cluster survives, or why
+/// there is no leader.
 fn summary(status: &Value) -> String {
     let show = |name: &str| field(&status[name]);
     if status["leader"].is_null() {
@@ -203,7 +204,7 @@ pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<V
 }
 
 /// Asks the servers of a cluster one after the other, until `ask` succeeds. Returns the last error
-/// if it never does.
+/// if `ask` fails for all of them.
 pub async fn ask_in_turn<T>(
     servers: &[ServerUrl],
     ask: impl AsyncFn(&ServerUrl) -> Result<T, String>,
@@ -218,7 +219,8 @@ pub async fn ask_in_turn<T>(
     result
 }
 
-/// The JSON object that a server returns for a `GET` of this target. The error begins with its URL.
+/// The JSON object that a server returns for a `GET` of `target` (path and query). An error message
+/// begins with the server's URL.
 pub async fn get_json(client: &Client, server: &ServerUrl, target: &str) -> Result<Value, String> {
     let reply = client.request_from(server, Call::get(target)).await;
     let reply = reply.map_err(|error| format!("{server}: {}", message_without_url(&error)))?;

@@ -70,7 +70,7 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
         }
     } else {
         out.write_all(&record.value)?;
-        // On a terminal the next prompt needs its own line. Elsewhere the output must be exact.
+        // On a terminal the next prompt needs its own line. A pipe or file gets the exact bytes.
         if !args.raw && io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
             out.write_all(b"\n")?;
         }
@@ -102,8 +102,8 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     Ok(())
 }
 
-/// `kv list`: prints page by page, so that a long list needs little memory. A table has to be
-/// complete before the width of its columns is known.
+/// `kv list`: prints page by page, so that a long list needs little memory. Only the table format
+/// is buffered, because the column widths depend on all rows.
 pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut listing = session.client.list(ListOptions {
         prefix: Bytes::from(args.prefix.into_bytes()),
@@ -192,8 +192,8 @@ fn columns(item: &Item, keys_only: bool) -> Vec<String> {
     fields
 }
 
-/// The stable JSON fields of a key. Bytes that are not UTF-8 are encoded as base64, in a field with
-/// the suffix `_b64`.
+/// The JSON fields of a key. Scripts rely on their names. Bytes that are not UTF-8 are encoded as
+/// base64, in a field with the suffix `_b64`.
 pub fn fields(key: &[u8], record: &Record, with_value: bool) -> Map<String, Value> {
     let mut fields = Map::new();
     insert_bytes(&mut fields, "key", key);

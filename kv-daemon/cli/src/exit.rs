@@ -18,16 +18,16 @@ pub const NO_KEY: u8 = 4;
 pub const CONDITION: u8 = 5;
 /// There was no valid answer in time. A write may have been applied.
 pub const UNKNOWN: u8 = 6;
-/// Access was denied: by the server, which wants another token, or by a proxy.
+/// The server rejected the token, or a proxy denied access.
 pub const DENIED: u8 = 7;
-/// Something answered, but is not healthy or not complete.
+/// Servers answered, but a node or cluster is unhealthy, or an operation has not finished.
 pub const UNHEALTHY: u8 = 8;
 
 /// An error that ends the program.
 #[derive(Debug)]
 pub struct CliError {
     pub code: u8,
-    /// For people; empty if everything was already printed.
+    /// The message for the user; empty if the command has already printed everything.
     pub message: String,
 }
 
@@ -42,12 +42,12 @@ impl CliError {
         CliError::new(FAILURE, message)
     }
 
-    /// An error with this file or directory.
+    /// An error about the file or directory at `path`.
     pub fn file(path: &Path, error: impl Display) -> CliError {
         CliError::other(format!("{}: {error}", path.display()))
     }
 
-    /// An error of a library.
+    /// Wraps an error from a library, with the exit code `FAILURE`.
     pub fn other_error(error: impl Display) -> CliError {
         CliError::other(error.to_string())
     }
@@ -97,7 +97,7 @@ impl From<Error> for CliError {
 }
 
 impl From<io::Error> for CliError {
-    /// stdout cannot be written.
+    /// Treats a bare IO error as a failure to write to stdout.
     fn from(error: io::Error) -> CliError {
         CliError::other(format!("cannot write the output: {error}"))
     }

@@ -1,5 +1,5 @@
-//! Suggests our equivalent when a user types a command or flag from another tool. Without this
-//! table, clap would take it for a typo.
+//! Suggests our equivalent when a user types a command or flag from another tool. Without these
+//! hints, clap would treat the unknown word as a typo.
 
 use std::io::{self, Write as _};
 
@@ -7,7 +7,7 @@ use clap::error::{ContextKind, Error};
 
 use crate::exit::USAGE;
 
-/// Names in other systems, and what to type here.
+/// Commands and flags of other tools, each with its `kv` equivalent.
 const RENAMED: [(&[&str], &str); 8] = [
     (&["set"], "kv put KEY VALUE"),
     (&["del", "rm"], "kv delete KEY"),

@@ -29,7 +29,7 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
             let pause = match client.renew_lease(key.as_bytes(), id).await {
                 Ok(_) if once => return Ok(()),
                 Ok(lease) => Duration::from_millis(lease.ttl_ms / 3),
-                // The lease may still exist when a server is available again.
+                // Keep trying: the lease may still exist when a server becomes available again.
                 Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) if !once => {
                     session.note(format!("{error}; trying again"));
                     RETRY_PAUSE

@@ -1,7 +1,7 @@
 //! `kv`, the command line: reads and writes keys, shows and changes the shard map, and runs
 //! clusters on this machine.
 //!
-//! `args` parses the command line. Then the file or folder of the command runs it:
+//! `args` parses the command line. Then the command's own module runs the command:
 //!
 //! - keys: `data`, `transaction`, `watch`, `lease`, `lock`; many keys at once: `transfer`,
 //!   `backup`;
@@ -10,8 +10,8 @@
 //! - for people at a terminal: `shell`, `manual`. `aliases` accepts the command lines of similar
 //!   programs, and `hints` explains those that it does not accept.
 //!
-//! All of them use `session` (the client, and the options of every command), `output` (tables,
-//! plain text, JSON) and `exit` (exit codes). Requests and retries are in the library `kv_client`.
+//! The commands share `session` (the client and the global options), `output` (tables, plain text,
+//! JSON) and `exit` (exit codes). Requests and retries are in the library `kv_client`.
 //!
 //! Data goes to stdout, and messages for people go to stderr.
 
@@ -56,26 +56,27 @@ use recover::ReadStoppedCluster;
 use serve::ParentEnded;
 use session::Session;
 
-/// Runs the server with these arguments, until it is asked to stop or the future completes. Returns
-/// the exit code.
+/// Runs the server with these arguments, until it is asked to stop or `ParentEnded` completes.
+/// Returns the exit code.
 pub type Serve = fn(Vec<OsString>, ParentEnded) -> u8;
 
-/// Shows what is in a data directory, which may be encrypted with a key file. The error is for people.
+/// Prints the contents of a data directory. The second path is the key file, if the directory is
+/// encrypted. The error is a message for the user.
 pub type ShowDirectory = fn(&Path, Option<&Path>, &mut dyn io::Write) -> Result<(), String>;
 
-/// The commands that need code of the server. This crate does not depend on the server, because the
-/// server uses it.
+/// Server functions that some commands need. The caller passes them in, because the server crate
+/// depends on this crate and a dependency cycle is not allowed.
 #[derive(Clone, Copy)]
 pub struct Server {
-    /// What `kv serve` runs.
+    /// Implements `kv serve`.
     pub serve: Serve,
-    /// What `kv recover` begins with.
+    /// The first step of `kv recover`: locks and reads the old data directories.
     pub read_stopped_cluster: ReadStoppedCluster,
-    /// What `kv debug log` does.
+    /// Implements `kv debug log`.
     pub show_log: ShowDirectory,
-    /// What `kv debug keys` does.
+    /// Implements `kv debug keys`.
     pub show_keys: ShowDirectory,
-    /// The port on this machine that is asked if no server is given.
+    /// The local port to connect to if no server is given.
     pub default_port: u16,
 }
 
@@ -117,7 +118,7 @@ fn parse_args(arguments: &[OsString]) -> Result<Args, clap::Error> {
 fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliError> {
     match args.command {
         Command::Shell => {
-            // Each line is a command with the options of this one.
+            // Each input line runs as a command, with the options that `kv shell` was given.
             let options = arguments.iter().filter(|it| *it != "shell");
             let options: Vec<OsString> = options.cloned().collect();
             shell::run(|words| {
@@ -126,7 +127,7 @@ fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliErro
                 match parse_args(&words) {
                     Ok(Args { command: Command::Shell, .. }) => Ok(()),
                     Ok(args) => run(&words, args, server),
-                    // This can also be the text of `--help`.
+                    // clap also returns the text of `--help` as an error.
                     Err(error) => Ok(error.print()?),
                 }
             })
@@ -142,12 +143,12 @@ fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliErro
             shown.map_err(CliError::other)?;
             Ok(out.flush()?)
         }
-        _ => ask(args, server),
+        _ => run_with_session(args, server),
     }
 }
 
-/// Runs a command that asks servers.
-fn ask(args: Args, server: Server) -> Result<(), CliError> {
+/// Runs a command that needs a `Session` and an async runtime.
+fn run_with_session(args: Args, server: Server) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -185,7 +186,7 @@ fn ask(args: Args, server: Server) -> Result<(), CliError> {
             Command::Shell
             | Command::Completions { .. }
             | Command::Man { .. }
-            | Command::Debug(_) => unreachable!("it asks no server"),
+            | Command::Debug(_) => unreachable!("`run` handles these commands"),
             Command::Serve => {
                 Err(CliError::usage("`serve` must come first: kv serve --id node1 ..."))
             }

@@ -1,12 +1,13 @@
-//! `kv lock NAME -- COMMAND`: runs a command while it holds a lock.
+//! `kv lock NAME -- COMMAND`: runs a command while holding a distributed lock.
 //!
-//! Everybody who wants the lock creates a key below `locks/{NAME}/`, with a lease of their own. The
-//! oldest key holds the lock. The others wait until the key that was created before theirs is gone.
+//! Each process that wants the lock creates a key below `locks/{NAME}/`, attached to its own lease.
+//! The process with the oldest key holds the lock. Every other process waits until the key created
+//! just before its own is gone.
 //!
 //! A holder that is cut off from the cluster can lose its lease without noticing at once. So the
-//! command gets a number in `KV_FENCE`: the revision at which its key was created. It is higher for
-//! each new holder. A service that the command writes to should refuse a lower number than it has
-//! seen before.
+//! command gets a fencing token in `KV_FENCE`: the revision at which the holder's key was created.
+//! The token is higher for each new holder. A service that the command writes to should refuse a
+//! token lower than the highest it has seen.
 
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
@@ -25,16 +26,16 @@ use crate::args::LockArgs;
 use crate::exit::{CONDITION, CliError, UNKNOWN};
 use crate::session::Session;
 
-/// What shells return for a process that was interrupted.
+/// The exit code that shells report for a process ended by SIGINT.
 const INTERRUPTED: u8 = 130;
 
-/// The place in the queue for a lock.
+/// This process's place in the queue for a lock.
 struct Place {
     client: Client,
-    /// All keys of the queue begin with it.
+    /// The common prefix of all keys in the queue.
     prefix: String,
     key: String,
-    /// When the key was created.
+    /// The revision at which `key` was created.
     revision: u64,
 }
 
@@ -46,7 +47,7 @@ pub fn is_lock(key: &[u8]) -> bool {
 }
 
 pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
-    // All keys of the lock have the same tag, so they belong to one cluster.
+    // The braces make a hash tag: all keys with the same `{tag}` belong to one cluster.
     let prefix = match args.name.contains('{') {
         true => format!("locks/{}/", args.name),
         false => format!("locks/{{{}}}/", args.name),
@@ -55,20 +56,22 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     let begin = Instant::now();
     let lease = client.grant_lease(prefix.as_bytes(), args.ttl).await?;
     let result = {
-        // A renewal has time to ask another server if one does not answer.
+        // Renew with a short timeout, so that there is time to try another server if the first does
+        // not answer.
         let mut settings = client.settings().clone();
         settings.timeout = (args.ttl / 8).min(settings.timeout);
         let renewing = Client::new(settings);
         let has_key = Cell::new(false);
-        let renewed = renew(&renewing, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
-        tokio::pin!(renewed);
-        match wait_for_lock(session, &args, &prefix, lease, &has_key, renewed.as_mut()).await {
-            Ok(place) => run(&args, &place, renewed).await,
+        let lost = renew(&renewing, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
+        tokio::pin!(lost);
+        match wait_for_lock(session, &args, &prefix, lease, &has_key, lost.as_mut()).await {
+            Ok(place) => run(&args, &place, lost).await,
             Err(error) => Err(error),
         }
     };
     let mut released = client.revoke_lease(prefix.as_bytes(), lease).await.map(drop);
-    // A token for some keys does not allow to end leases, but to delete the key of the lock.
+    // An access token that is limited to some prefixes cannot revoke leases, but it can delete the
+    // lock's key.
     if matches!(released, Err(Error::Denied(_))) {
         let key = key_of(&prefix, lease);
         released = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
@@ -83,8 +86,8 @@ fn key_of(prefix: &str, lease: u64) -> String {
     format!("{prefix}{lease:016x}")
 }
 
-/// Renews a lease. Returns when that has failed for so long that the lease may end soon, or when
-/// somebody has deleted its key.
+/// Keeps renewing a lease. Returns when renewals have failed for so long that the lease may expire
+/// soon, or when somebody has deleted the lease or the lock's key.
 async fn renew(
     client: &Client,
     key: &[u8],
@@ -106,8 +109,8 @@ async fn renew(
     }
 }
 
-/// Takes a place in the queue, and waits until it is the first. `lost` completes when the lease may
-/// end.
+/// Joins the queue, and waits until this process is first. `lost` completes when the lease is lost
+/// or about to expire.
 async fn wait_for_lock(
     session: &Session,
     args: &LockArgs,
@@ -157,7 +160,7 @@ impl Place {
                 match watcher.next().await {
                     Some(Ok(event)) if event.record.is_some() => {}
                     Some(Err(Error::Unavailable(_))) => {}
-                    // It was deleted, or that may be forgotten already.
+                    // The key was deleted, or its deletion may have been compacted away.
                     Some(Ok(_) | Err(Error::Compacted)) | None => break,
                     Some(Err(error)) => return Err(error.into()),
                 }
@@ -166,7 +169,7 @@ impl Place {
         Ok(())
     }
 
-    /// The key that was created last before this one.
+    /// The key just ahead of ours in the queue; `None` if ours is first.
     async fn key_before(&self) -> Result<Option<Bytes>, CliError> {
         let prefix = Bytes::from(self.prefix.clone());
         let mut listing =
@@ -194,14 +197,15 @@ impl Place {
     }
 }
 
-/// Runs the command until it ends, and returns its exit code as an error. Stops it if the lock is
-/// lost.
+/// Runs the command until it exits, and returns a nonzero exit code as an error. Stops the command
+/// if the lock is lost.
 async fn run(
     args: &LockArgs,
     place: &Place,
     mut lost: impl Future<Output = ()> + Unpin,
 ) -> Result<(), CliError> {
-    // The terminal sends an interrupt to the command too. The lock is held until it has ended.
+    // Catch and ignore Ctrl-C: the terminal sends it to the command too, and we must hold the lock
+    // until the command has exited.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let (program, arguments) = args.command.split_first().expect("clap requires a command");
@@ -218,7 +222,8 @@ async fn run(
             status = child.wait() => break status?,
             () = &mut lost => {
                 send_terminate(&child);
-                // After this time, dropping it kills it. That is before the lease can end.
+                // After this grace period, dropping `child` kills the command, still before the
+                // lease can expire.
                 let _ = timeout(args.ttl / 6, child.wait()).await;
                 return Err(lost_error(args));
             }
@@ -236,7 +241,7 @@ async fn run(
 fn send_terminate(child: &Child) {
     let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
     if let Some(pid) = pid {
-        // It may have ended in the meantime.
+        // Ignore errors: the child may have exited in the meantime.
         let _ = kill_process(pid, Signal::TERM);
     }
 }

@@ -1,4 +1,5 @@
-//! `kv completions` and `kv man`: for shells and for `man`, made from the command line.
+//! `kv completions` and `kv man`: generate shell completion scripts and man pages from the clap
+//! definitions.
 
 use std::fs;
 use std::io::Write as _;

@@ -68,8 +68,8 @@ async fn list(session: &Session) -> Result<(), CliError> {
     check_status(&status).map_err(|why| CliError::new(UNHEALTHY, why))
 }
 
-/// The error of a request that changes the members. The usual message for an unknown outcome is
-/// about keys.
+/// Converts the error of a membership change. An unknown outcome gets its own message, because the
+/// default message tells the user to read a key.
 fn failed(error: Error) -> CliError {
     match error {
         Error::OutcomeUnknown(why) => CliError::new(
@@ -83,7 +83,7 @@ fn failed(error: Error) -> CliError {
     }
 }
 
-/// Says what a member has become, or that it is still catching up.
+/// Prints the member's new role. Fails if the member should be a voter but is not one yet.
 fn report_role(
     session: &Session,
     name: &str,

@@ -70,8 +70,8 @@ impl Table {
     }
 }
 
-/// stdout. If its reader has closed the pipe, as `head` does, the rest of the output is dropped.
-/// This changes neither what a command does nor its exit code.
+/// A wrapper for stdout. If the reader has closed the pipe, as `head` does, the rest of the output
+/// is dropped. A closed pipe changes neither what a command does nor its exit code.
 #[derive(Default)]
 pub struct Stdout {
     /// Whether the reader has closed the pipe.
@@ -134,7 +134,7 @@ pub fn field(value: &Value) -> String {
     }
 }
 
-/// `1 key`, `2 keys`.
+/// A number with a singular or plural noun: `1 key`, `2 keys`.
 pub fn counted<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
     let s = if number == N::from(1) { "" } else { "s" };
     format!("{number} {noun}{s}")

@@ -1,6 +1,7 @@
 //! `kv recover`: makes a new cluster from the data directories that are left when a majority of a
-//! cluster is lost for good. This file has the order of the steps and the texts. The steps
-//! themselves are in the server, which knows the format of the files ([`StoppedCluster`]).
+//! cluster is lost for good. This file has the order of the steps and the messages for the user.
+//! The steps themselves are in the server, which knows the format of the files
+//! ([`StoppedCluster`]).
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -13,35 +14,37 @@ use crate::exit::CliError;
 use crate::output::{self, Table};
 use crate::session::Session;
 
-/// Locks and reads the data directories of stopped nodes of one cluster, without changing them. They
-/// may be encrypted with a key file. The error is for people.
+/// Locks and reads the data directories of stopped nodes of one cluster, without changing them. The
+/// second argument is the key file, if the directories are encrypted. The error is a message for
+/// the user.
 pub type ReadStoppedCluster =
     fn(&[PathBuf], Option<&Path>) -> Result<Box<dyn StoppedCluster>, String>;
 
-/// The data directories that are left of a cluster, locked as long as this value exists. Errors are
-/// for people.
+/// The surviving data directories of a cluster, locked as long as this value exists. Errors are
+/// messages for the user.
 pub trait StoppedCluster {
-    /// What each directory contains, in the order in which they were named.
+    /// A summary of each directory, in command line order.
     fn directories(&self) -> &[Directory];
 
     /// The directory with the newest log.
     fn best(&self) -> &Directory;
 
-    /// Asks at the addresses of all members, except the `ignored` ones, and fails if one of them may
-    /// still run.
+    /// Probes the addresses of all members except the `ignored` ones, and fails if any member may
+    /// still be running.
     fn check_nobody_runs<'a>(
         &'a self,
         ignored: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
 
-    /// Writes the data directory of the first node of a new cluster, with all data of the best one.
+    /// Creates the data directory `to` for the first node of a new cluster, with all data of the
+    /// `best` directory.
     fn create_cluster(&self, to: &Path) -> Result<StartCommands, String>;
 }
 
-/// What a data directory contains.
+/// A summary of a data directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Directory {
-    /// Where it is, as it was named on the command line.
+    /// The path, as given on the command line.
     pub path: PathBuf,
     /// The name of its node.
     pub node: String,
@@ -62,9 +65,9 @@ pub struct Directory {
 /// The commands that start the nodes of the new cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct StartCommands {
-    /// For the node with the new directory.
+    /// The command for the node with the new directory.
     pub first: String,
-    /// For each other member of the old cluster, with an empty directory.
+    /// One command for each other member of the old cluster, which starts with an empty directory.
     pub others: Vec<String>,
 }
 
@@ -133,7 +136,7 @@ fn print_directories(session: &Session, cluster: &dyn StoppedCluster) -> Result<
     Ok(())
 }
 
-/// Why this directory is the best one.
+/// Explains to the user why `best` was chosen.
 fn reason(all: &[Directory], best: &Directory) -> String {
     let (path, last) = (best.path.display(), &best.last_entry);
     let others = all.iter().filter(|other| other.path != best.path);

@@ -1,4 +1,4 @@
-//! What all commands share: the client and the output options.
+//! The state that all commands share: the client and the output options.
 
 use std::io::{self, IsTerminal, Write as _};
 use std::sync::Arc;
@@ -103,7 +103,8 @@ fn print_exchange(exchange: &Exchange<'_>) {
     if call.method != "GET" {
         line += &format!(" -X {}", call.method);
     }
-    // With the same `Idempotency-Key`, a write would not be carried out again.
+    // Omit `Idempotency-Key`: with it, the server would skip the curl command's write as a
+    // duplicate.
     for (name, value) in call.headers.iter().filter(|(name, _)| *name != IDEMPOTENCY_KEY) {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }

@@ -30,7 +30,8 @@ impl Completer for Commands {
     }
 }
 
-/// Calls `execute` with the words of each line. An error is printed, and the next line follows.
+/// Calls `execute` with the words of each line. After an error, prints it and continues with the
+/// next line.
 pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), CliError> {
     let execute = |line: &str| {
         if line.trim().is_empty() || line.trim_start().starts_with('#') {

@@ -20,8 +20,8 @@ pub enum Anchor {
 }
 
 /// The CSS classes: `a`, `b`, `c` for data series; `axis`, `grid`, `ideal` for lines; `soft`,
-/// `strong` for texts; `owner-0` to `owner-7` for areas. Color-blind readers can distinguish blue
-/// and orange.
+/// `strong` for texts; `owner-0` to `owner-7` for areas. The main series are orange and blue,
+/// because color-blind readers can tell these apart.
 const STYLE: &str = "\
 text{font:13px system-ui,-apple-system,'Segoe UI',sans-serif;fill:#24292f}\
 .strong{font-size:17px;font-weight:600}.soft{font-size:12px;fill:#57606a}\
@@ -48,43 +48,44 @@ impl Svg {
         let radius = 2.0f64.min(width / 4.0);
         self.put(format_args!(
             r#"<rect class="{class}" x="{}" y="{}" width="{}" height="{}" rx="{}"/>"#,
-            Short(x),
-            Short(y),
-            Short(width),
-            Short(height.max(0.0)),
-            Short(radius)
+            Rounded(x),
+            Rounded(y),
+            Rounded(width),
+            Rounded(height.max(0.0)),
+            Rounded(radius)
         ));
     }
 
     /// Filled squares, given by their upper left corners, with an opacity from 0 to 1.
     pub fn squares(&mut self, class: &str, opacity: f64, side: f64, corners: &[(f64, f64)]) {
-        let side = Short(side);
-        let square =
-            |(x, y): &(f64, f64)| format!("M{} {}h{side}v{side}h-{side}z", Short(*x), Short(*y));
+        let side = Rounded(side);
+        let square = |(x, y): &(f64, f64)| {
+            format!("M{} {}h{side}v{side}h-{side}z", Rounded(*x), Rounded(*y))
+        };
         let path: String = corners.iter().map(square).collect();
-        let opacity = Short(opacity);
+        let opacity = Rounded(opacity);
         self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
     }
 
     pub fn dot(&mut self, class: &str, x: f64, y: f64) {
-        let (x, y) = (Short(x), Short(y));
+        let (x, y) = (Rounded(x), Rounded(y));
         self.put(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
     }
 
     pub fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
         self.put(format_args!(
             r#"<line class="{class}" x1="{}" y1="{}" x2="{}" y2="{}"/>"#,
-            Short(from.0),
-            Short(from.1),
-            Short(to.0),
-            Short(to.1)
+            Rounded(from.0),
+            Rounded(from.1),
+            Rounded(to.0),
+            Rounded(to.1)
         ));
     }
 
     /// A line through all points.
     pub fn path(&mut self, class: &str, points: &[(f64, f64)]) {
         let step = |(number, (x, y)): (usize, &(f64, f64))| {
-            format!("{}{} {}", if number == 0 { 'M' } else { 'L' }, Short(*x), Short(*y))
+            format!("{}{} {}", if number == 0 { 'M' } else { 'L' }, Rounded(*x), Rounded(*y))
         };
         let path: String = points.iter().enumerate().map(step).collect();
         self.put(format_args!(r#"<path class="{class}" d="{path}"/>"#));
@@ -98,12 +99,12 @@ impl Svg {
             Anchor::End => format!("{class} end"),
         };
         let text = escaped(&text.to_string());
-        let (x, y) = (Short(x), Short(y));
+        let (x, y) = (Rounded(x), Rounded(y));
         self.put(format_args!(r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#, class.trim()));
     }
 
     pub fn finish(self) -> String {
-        let (width, height) = (Short(self.width), Short(self.height));
+        let (width, height) = (Rounded(self.width), Rounded(self.height));
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" \
              width=\"{width}\" height=\"{height}\" role=\"img\">\n<title>{}</title>\n\
@@ -119,9 +120,9 @@ impl Svg {
 }
 
 /// A length with at most one decimal place, which keeps the files small.
-struct Short(f64);
+struct Rounded(f64);
 
-impl Display for Short {
+impl Display for Rounded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let tenths = (self.0 * 10.0).round() / 10.0;
         write!(f, "{tenths}")

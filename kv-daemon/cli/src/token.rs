@@ -18,7 +18,7 @@ use crate::output;
 
 const TOKEN_BYTES: usize = 32;
 
-/// Prints the token. The file has only its digest.
+/// Creates a token and prints it. The file stores only the token's SHA-256 digest.
 pub fn run(command: TokenCommand) -> Result<(), CliError> {
     let TokenCommand::New { name, role, prefixes, file } = command;
     let mut random = [0; TOKEN_BYTES];
@@ -30,7 +30,8 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
         let _ = write!(digest, "{byte:02x}");
     }
     let role = format!("{role:?}").to_lowercase();
-    // Servers would refuse the whole file, and keep the tokens that are removed from it later.
+    // Check the prefixes first. One invalid line makes servers reject the whole file and keep their
+    // old tokens, so removing a token from the file would no longer revoke it.
     check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
     let lacks_line_end = fs::read(&file).is_ok_and(|old| old.last().is_some_and(|it| *it != b'\n'));

@@ -1,4 +1,4 @@
-//! The commands that change keys depending on what they hold: `kv txn`, `incr` and `cas`.
+//! The commands that change keys depending on their current values: `kv txn`, `incr` and `cas`.
 
 use std::fs;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     output::print_json(&ResultJson(&result))?;
     match result.succeeded {
         true => Ok(()),
-        // The result was printed.
+        // No message, because the result was already printed.
         false => Err(CliError::new(CONDITION, "")),
     }
 }
@@ -87,7 +87,7 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
                 }
                 return Ok(());
             }
-            // Somebody else has changed it in the meantime.
+            // Another client changed the key after we read it: try again.
             Err(Error::ConditionFailed { .. }) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,4 +1,4 @@
-//! `kv export`, `import` and `mirror`: move keys between clusters, or to and from text.
+//! `kv export`, `import` and `mirror`: copy keys between clusters, or to and from text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -27,14 +27,14 @@ use crate::session::Session;
 const BATCH_KEYS_MAX: usize = 1000;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// How often a write of unknown outcome is tried.
+/// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
 
 /// The pause before a mirror tries to write again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How many keys are written at the same time if they can belong to several clusters.
-const WRITES_AT_ONCE: usize = 64;
+/// The maximum number of concurrent single-key reads or writes.
+const REQUESTS_AT_ONCE: usize = 64;
 
 const ONE_CLUSTER: &str = "the source has several clusters: use kv export and import";
 
@@ -84,7 +84,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         Some(prefix) => Some(all_keys(&session.client, &prefix.clone().into()).await?),
         None => None,
     };
-    let mut is_in_prefix = false;
+    let mut has_key_with_prefix = false;
     let (mut batch, mut bytes, mut count) = (Batch::new(), 0, 0);
     for (number, line) in file.lines().enumerate() {
         let invalid = |why: String| {
@@ -104,24 +104,24 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         bytes += key.len() + value.len();
         if let (Some(extra), Some(prefix)) = (&mut extra, &args.replace) {
             extra.remove(&key);
-            is_in_prefix |= key.starts_with(prefix.as_bytes());
+            has_key_with_prefix |= key.starts_with(prefix.as_bytes());
         }
         batch.insert(key, Some(value));
         if batch.len() == BATCH_KEYS_MAX || BATCH_BYTES_MAX <= bytes {
             let length = batch.len();
-            writer.write(std::mem::take(&mut batch)).await.map_err(|error| after(count, error))?;
+            writer.write(std::mem::take(&mut batch)).await.map_err(|it| with_count(count, it))?;
             count += length;
             bytes = 0;
             session.show_progress(&format!("{count} keys"));
         }
     }
     let length = batch.len();
-    writer.write(batch).await.map_err(|error| after(count, error))?;
+    writer.write(batch).await.map_err(|it| with_count(count, it))?;
     count += length;
     session.show_progress("");
     session.note(format!("wrote {}", counted(count, "key")));
     if let Some(extra) = extra {
-        if !is_in_prefix {
+        if !has_key_with_prefix {
             let why = "no other keys are deleted, because the file has no key with that prefix";
             return Err(CliError::other(why));
         }
@@ -131,8 +131,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     Ok(())
 }
 
-/// Adds how much was done before an error.
-fn after(count: usize, error: CliError) -> CliError {
+/// Adds to an error message how many keys were written before the error.
+fn with_count(count: usize, error: CliError) -> CliError {
     CliError { message: format!("{}; {count} keys were written before", error.message), ..error }
 }
 
@@ -146,9 +146,9 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the other servers belong to the same cluster"));
     }
-    // The keys that are deleted from the target if this cluster does not have them: with
-    // `--delete`, at first all that are there. Later those that were copied; other keys belong to
-    // the target.
+    // The target's keys that the mirror deletes if the source does not have them. With `--delete`,
+    // the set starts as all of the target's keys with the prefix. After the first full copy, it
+    // holds only copied keys, so the target's own keys are left alone.
     let mut copied = match args.delete {
         true => all_keys(&target, &prefix).await?,
         false => BTreeSet::new(),
@@ -176,13 +176,13 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         session.show_progress("");
         let keys = counted(copied.len(), "key");
         session.note(format!("copied {keys}; following the changes"));
-        // Changes that happened while the keys were copied come again, which does no harm.
+        // The watch replays the changes made during the copy. Applying them twice is harmless.
         let range = KeyRange::with_prefix(&prefix);
         let mut watcher =
             session.client.watch(WatchOptions { range, from, with_previous: false }).await;
         let mut changes = Batch::new();
         loop {
-            // Changes that are already there are written together.
+            // Collect the events that have already arrived, and write them as one batch.
             let wait = if changes.is_empty() { Duration::MAX } else { Duration::ZERO };
             match tokio::time::timeout(wait, watcher.next()).await {
                 Ok(Some(Ok(event))) if is_lock(&event.key) => continue,
@@ -211,7 +211,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     }
 }
 
-/// The id of the cluster of a client's servers.
+/// The id of the cluster that `client` connects to.
 async fn cluster_id(client: &Client) -> Result<Value, CliError> {
     let ask = async |server: &ServerUrl| get_json(client, server, "/cluster/status").await;
     let status = ask_in_turn(&client.settings().servers, ask).await;
@@ -233,21 +233,22 @@ async fn all_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<Bytes>, Cl
 /// Writes many keys.
 struct Writer {
     client: Client,
-    /// Whether the keys can belong to several clusters, so that they cannot be written in one step.
-    has_clusters: bool,
-    /// Whether it follows another cluster: then it waits while no server is available, and writes
-    /// only values that differ, so that two clusters can mirror each other.
+    /// Whether the keys can belong to several clusters, so that they cannot be written in one
+    /// transaction.
+    is_sharded: bool,
+    /// Whether this is the writer of `kv mirror`. That writer keeps retrying while no server is
+    /// available, and writes only values that differ, so that two clusters can mirror each other.
     is_mirror: bool,
 }
 
 impl Writer {
-    /// Writes with a client of its own, without retry keys: the cluster would have to remember an
-    /// answer for each, and writing the same values again does no harm.
+    /// Creates a writer whose client sends no idempotency keys. The cluster would have to store an
+    /// answer for each such key, and writing the same values twice is harmless anyway.
     async fn new(mut settings: Settings) -> Result<Writer, CliError> {
         settings.repeat_writes = false;
         let client = Client::new(settings);
-        let has_clusters = client.shard_map().await?.is_some();
-        Ok(Writer { client, has_clusters, is_mirror: false })
+        let is_sharded = client.shard_map().await?.is_some();
+        Ok(Writer { client, is_sharded, is_mirror: false })
     }
 
     async fn delete(&self, keys: &BTreeSet<Bytes>) -> Result<(), CliError> {
@@ -284,7 +285,7 @@ impl Writer {
             let record = self.client.get(&key, ReadLevel::Linearizable).await?;
             Ok::<_, Error>((key, record.map(|record| record.value)))
         };
-        let mut values = stream::iter(keys).map(read).buffer_unordered(WRITES_AT_ONCE);
+        let mut values = stream::iter(keys).map(read).buffer_unordered(REQUESTS_AT_ONCE);
         while let Some((key, value)) = values.try_next().await? {
             if batch.get(&key) == Some(&value) {
                 batch.remove(&key);
@@ -298,7 +299,7 @@ impl Writer {
         if batch.is_empty() {
             return Ok(());
         }
-        if !self.has_clusters {
+        if !self.is_sharded {
             let operation = |(key, value)| match value {
                 Some(value) => Operation::Put { key, value },
                 None => Operation::Delete(Keys::One(key)),
@@ -313,7 +314,7 @@ impl Writer {
                 None => self.client.delete(&key, Precondition::Always).await.map(drop),
             }
         };
-        let writes = stream::iter(batch).map(write).buffer_unordered(WRITES_AT_ONCE);
+        let writes = stream::iter(batch).map(write).buffer_unordered(REQUESTS_AT_ONCE);
         writes.try_collect().await
     }
 }

@@ -58,14 +58,14 @@ fn print(
     let kind = if event.record.is_some() { "put" } else { "delete" };
     if format == Format::Json {
         let json = serde_json::to_string(&EventJson { event, with_previous })?;
-        // The fields of the event, and its kind.
+        // Insert the event's kind as the first field of the JSON object.
         return writeln!(out, "{{\"event\":\"{kind}\",{}", &json[1..]);
     }
     let value = event.record.as_ref().map_or(String::new(), |record| escaped(&record.value));
     writeln!(out, "{kind}\t{}\t{value}", escaped(&event.key))
 }
 
-/// Runs a command with the event in its environment. It does not matter how the command ends.
+/// Runs a command with the event in its environment. The command's exit status is ignored.
 fn run(program: &str, arguments: &[String], event: &Event) -> Result<(), CliError> {
     let mut command = Command::new(program);
     command.args(arguments);

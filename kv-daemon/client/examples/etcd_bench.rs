@@ -1,10 +1,11 @@
-//! Measures servers with etcd's API over gRPC, in turns: puts and linearizable gets of 64 clients, and the
-//! time from sending a put to receiving its event. Prints the medians of eleven rounds.
+//! Benchmarks servers through etcd's gRPC API, alternating between the servers. Measures the
+//! throughput of puts and of linearizable gets with 64 clients, and the time from sending a put to
+//! receiving its watch event. Prints the medians of eleven rounds.
 //!
 //! `cargo run --release --example etcd_bench -- localhost:2379 localhost:8001`
 //!
-//! `CONNECTIONS` is how many connections the clients share. By default it is one, as in a program with
-//! one of etcd's libraries.
+//! The environment variable `CONNECTIONS` sets how many connections the clients share. The default
+//! is one, as in a program that uses an etcd client library.
 
 #![allow(clippy::print_stdout, reason = "it prints what it measures")]
 
@@ -29,7 +30,7 @@ const DURATION: Duration = Duration::from_secs(1);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Otherwise h2 spends a tenth of its time on traces that nobody reads.
+    // Disable tracing, or h2 spends a tenth of its time on traces that nobody reads.
     tracing::dispatcher::set_global_default(tracing::Dispatch::none())?;
     let servers: Vec<ServerUrl> =
         env::args().skip(1).map(|it| it.parse()).collect::<Result<_, _>>()?;

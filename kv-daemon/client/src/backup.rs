@@ -1,4 +1,4 @@
-//! Reads a backup from a server, piece by piece.
+//! Downloads a backup from a server as a stream.
 
 use std::time::Instant;
 
@@ -11,22 +11,23 @@ use crate::classify::problem;
 use crate::error::Error;
 use crate::pool::{Call, ExchangeError, Reply};
 
-/// A backup while it is received.
+/// A backup that is being downloaded.
 #[derive(Debug)]
 pub struct BackupStream {
     body: Incoming,
 }
 
 impl Client {
-    /// Asks for a backup of one cluster: that of the servers in the settings. `kv_service::backup`
-    /// reads it.
+    /// Requests a backup of the cluster that the configured servers belong to. `kv_service::backup`
+    /// parses the bytes.
     ///
     /// # Errors
     /// [`Error::Denied`] without the token of an admin, and [`Error::Unavailable`] if no server
-    /// sends one.
+    /// sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
         let mut last = Error::Unavailable("there is no server".to_owned());
-        // Not those of the shard map: other clusters have other keys.
+        // Try only the configured servers. The shard map also lists servers of other clusters,
+        // which hold different keys.
         for server in &self.settings().servers {
             let deadline = Instant::now() + self.settings().timeout;
             let response = self.inner.pool.stream(server, &Call::get("/backup"), deadline).await;

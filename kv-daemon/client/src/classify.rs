@@ -1,6 +1,7 @@
-//! What the result of one exchange means for a request: return it, try again, follow a redirect, or
-//! fail. The central rule: a write is sent again only if nothing of it was sent, or if a kv server
-//! answered `not_applied`; a read can always be sent again. No clock, socket or randomness.
+//! Decides what to do after one HTTP exchange (one attempt of a request): return the answer, try
+//! again, follow a redirect, or fail. The central rule: a write is sent again only if nothing of it
+//! was sent, or if a kv server answered `not_applied`; a read can always be sent again. This module
+//! uses no clock, socket or randomness.
 
 use std::time::Duration;
 
@@ -23,10 +24,10 @@ pub(super) enum NextStep {
     /// The server carried out the request (or answered 304, or 404 for a key). The caller reads the
     /// answer.
     Return(Reply),
-    /// Nothing was applied: try the next server, after this time if the server asked for it.
-    /// `error` is what to report if there is no time left.
+    /// Nothing was applied: try the next server. `after` is the delay that the server asked for, if
+    /// any. `error` is reported if there is no time left.
     Retry { after: Option<Duration>, error: Error },
-    /// Another cluster owns the key. `None`: the answer does not say which one.
+    /// Another cluster owns the key. `moved` is `None` if the answer does not say which cluster.
     Redirect { moved: Option<Moved>, error: Error },
     /// Trying again cannot help, or could apply a write twice.
     Fail(Error),
@@ -77,9 +78,9 @@ pub(super) fn classify(access: Access, result: Result<Reply, ExchangeError>) -> 
     }
 }
 
-/// 503 means that the server cannot serve requests now: it knows no leader, or is starting or
-/// stopping. With other statuses it refuses this request for now, because it is busy or its disk is
-/// full.
+/// The error to report for a failure that may be retried. 503 means that the server cannot serve
+/// requests now: it knows no leader, or is starting or stopping. With other statuses the server
+/// refuses only this request, for example because it is busy or its disk is full.
 fn temporary_error(access: Access, problem: Problem) -> Error {
     match (problem.status, access) {
         (503, _) => Error::Unavailable(problem.to_string()),
@@ -146,7 +147,8 @@ fn parse_problem(reply: &Reply) -> Option<ParsedProblem> {
     })
 }
 
-/// The problem that an answer reports. If it does not contain one, only the status is known.
+/// The problem that an answer reports. If the body is not a kv server's `problem+json`, only the
+/// status is set.
 pub fn problem(reply: &Reply) -> Problem {
     match parse_problem(reply) {
         Some(parsed) => parsed.problem,
@@ -177,7 +179,7 @@ mod tests {
         classify(access, Ok(reply(status, &body)))
     }
 
-    /// Every error status, with every outcome that does not say `not_applied`.
+    /// Checks that no error status causes a write to be resent unless the outcome is `not_applied`.
     #[test]
     fn a_write_is_sent_again_only_if_it_was_not_applied() {
         for status in 400..=599 {

@@ -12,12 +12,13 @@ use tokio::time::timeout;
 use crate::stream::Stream;
 use crate::tls::ClientTls;
 
-/// How long to wait for the addresses of a host name, and then for each address.
+/// The timeout for the DNS lookup, and for connecting to each address that it returns.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the TLS handshake may take, which needs processor time.
+/// The timeout for the TLS handshake. It is longer because the handshake needs CPU time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time between two attempts; the earlier ones continue. The kernel repeats a lost SYN only
-/// after one second, so this connects sooner once the network works again.
+/// The delay before starting another connection attempt, while earlier attempts keep running. The
+/// kernel resends a lost SYN only after one second, so a fresh attempt connects sooner once the
+/// network works again.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why there is no connection.
@@ -25,7 +26,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 pub struct ConnectError {
     /// Every address refused the connection, so nothing listens on the port.
     pub refused_everywhere: bool,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub text: String,
 }
 
@@ -83,8 +84,8 @@ async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-/// Configures a connection, on either end. Messages are small and urgent, so the system must not
-/// wait to fill a packet.
+/// Configures a connection, on either end. Messages are small and urgent, so Nagle's algorithm is
+/// disabled.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     keep_alive(stream)?;
@@ -108,7 +109,7 @@ fn lookup_failed(address: &str, why: &str) -> ConnectError {
     ConnectError { refused_everywhere: false, text: format!("cannot look up {address}: {why}") }
 }
 
-/// `connection refused` rather than `Connection refused (os error 111)`.
+/// A short text for an error: `connection refused` rather than `Connection refused (os error 111)`.
 fn error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

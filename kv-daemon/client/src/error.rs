@@ -10,7 +10,8 @@ pub enum Error {
     /// was changed.
     Unavailable(String),
     /// The server cannot carry out the request now, for example because it is busy or its disk is
-    /// full. Retries did not help in time; a later one may. Nothing was changed.
+    /// full. All retries within the timeout failed, but a later attempt may succeed. Nothing was
+    /// changed.
     NotApplied(Problem),
     /// The outcome of a write is unknown: it may have been applied, or may be applied later. Read
     /// the key before writing again.
@@ -29,10 +30,10 @@ pub enum Error {
     Denied(Problem),
     /// The server rejected the request as invalid, so a retry cannot help. Nothing was changed.
     InvalidRequest(Problem),
-    /// The server has forgotten changes that a watch has not seen. Read the keys again, and begin a
-    /// new watch at the revision after that read.
+    /// The server has compacted its history, and dropped changes that the watch has not seen yet.
+    /// Read the keys again, and begin a new watch at the revision after that read.
     Compacted,
-    /// The answer is not one that a kv server gives. A write may have been applied.
+    /// The answer is malformed, or does not come from a kv server. A write may have been applied.
     InvalidAnswer(String),
 }
 

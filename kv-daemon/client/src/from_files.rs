@@ -1,4 +1,4 @@
-//! A value that is made from files, and made again when they change: certificates, tokens.
+//! A value that is loaded from files and reloaded when they change, such as certificates or tokens.
 
 use std::fmt;
 use std::fs;
@@ -8,20 +8,20 @@ use std::time::SystemTime;
 
 type Make<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
-/// When a file was changed, and its length; `None` if it cannot be read.
+/// A file's modification time and length; `None` if it cannot be read.
 type Stamp = Option<(SystemTime, u64)>;
 
-/// A value that is made from files.
+/// A value that is loaded from files.
 pub struct FromFiles<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
     value: RwLock<Arc<T>>,
-    /// The files from which the value was made.
+    /// The stamps of the files at the last attempt to load the value.
     stamps: Mutex<Vec<Stamp>>,
 }
 
 impl<T> FromFiles<T> {
-    /// Makes the value from these files.
+    /// Loads the value by calling `make`, which must read the files at `paths`.
     ///
     /// # Errors
     /// `make` has failed.
@@ -29,7 +29,7 @@ impl<T> FromFiles<T> {
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<FromFiles<T>, String> {
-        // The stamps come first, so that a change while the files are read is noticed later.
+        // Take the stamps before reading, so that `refresh` notices a change made during the read.
         let stamps = Mutex::new(stamps(&paths));
         let value = RwLock::new(Arc::new(make()?));
         Ok(FromFiles { paths, make: Box::new(make), value, stamps })
@@ -40,7 +40,7 @@ impl<T> FromFiles<T> {
         Arc::clone(&self.value.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Makes the value again if a file has changed. Returns whether it has.
+    /// Reloads the value if a file has changed. Returns whether the value was reloaded.
     ///
     /// # Errors
     /// `make` has failed. The old value stays in use until the files change again.
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!((*value.get(), value.refresh()), (1, Ok(false)));
         write("no number");
         value.refresh().unwrap_err();
-        assert_eq!((*value.get(), value.refresh()), (1, Ok(false)), "it says so once");
+        assert_eq!((*value.get(), value.refresh()), (1, Ok(false)), "the error is reported once");
         write("23");
         assert_eq!((value.refresh(), *value.get()), (Ok(true), 23));
         fs::remove_file(&path).unwrap();

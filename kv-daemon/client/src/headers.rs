@@ -13,18 +13,19 @@ pub static VERSION: HeaderName = HeaderName::from_static("kv-version");
 pub static LEASE: HeaderName = HeaderName::from_static("kv-lease");
 /// The name of the node that answers. A response without it is not from a node.
 pub static SERVED_BY: HeaderName = HeaderName::from_static("kv-served-by");
-/// Chosen by the client. A write that comes again with the same one is carried out only once.
+/// A unique id that the client gives to a write. A write that is resent with the same id is applied
+/// only once.
 pub static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// How often a request was forwarded.
+/// How many times a request was forwarded.
 pub static FORWARDED: HeaderName = HeaderName::from_static("kv-forwarded");
-/// How many more milliseconds the cluster that has forwarded a request waits for the answer.
+/// In a forwarded request: how many more milliseconds the sender will wait for the answer.
 pub static TIME_LEFT: HeaderName = HeaderName::from_static("kv-time-left-ms");
-/// The epoch of the sender's shard map, in requests and responses.
+/// The epoch (version) of the sender's shard map, in requests and responses.
 pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
-/// The cluster that answers has released every slot that it lost up to this epoch
-/// ([`carp::ownership::MapProgress::released_up_to`]).
+/// A shard map epoch. The answering cluster has stopped serving every slot (group of keys) that was
+/// moved away from it up to this epoch ([`carp::ownership::MapProgress::released_up_to`]).
 pub static RELEASED: HeaderName = HeaderName::from_static("carp-released");
 
 /// The revisions in a line of `If-Match` or `If-None-Match`, such as `"7", W/"9"`. `None` if it is
@@ -34,7 +35,7 @@ pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
     while !rest.is_empty() {
         let weak = rest.strip_prefix("W/");
         let (tag, after) = weak.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
-        // Any other tag is valid too, but no key has it, so it matches nothing.
+        // Our ETags are revisions. Any other tag is valid syntax, but matches no key.
         let ours = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
         revisions.extend(ours.filter(|_| accepts_weak || weak.is_none()));
         rest = after.trim_start();
@@ -45,8 +46,8 @@ pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
     Some(revisions)
 }
 
-/// The position after the event that `Last-Event-ID` names. An id without a number stands for a
-/// whole revision.
+/// The position after the event that `Last-Event-ID` names. An id is `revision.number`; a bare
+/// `revision` stands for all events of that revision.
 pub fn position_after(last_event_id: &str) -> Option<EventId> {
     let EventId { revision, number } = match last_event_id.parse() {
         Ok(revision) => EventId { revision, number: u32::MAX },

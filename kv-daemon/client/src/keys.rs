@@ -33,7 +33,7 @@ pub enum Precondition {
     AtRevision(u64),
 }
 
-/// How to write a value. A [`Precondition`] can be given instead.
+/// How to write a value. `Client::put` also accepts a bare [`Precondition`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutOptions {
     /// The condition.
@@ -54,7 +54,7 @@ impl From<Precondition> for PutOptions {
 pub struct Put {
     /// The new revision of the key and of the store.
     pub revision: u64,
-    /// How often the key was written since it was created.
+    /// How many times the key was written since it was created.
     pub version: u64,
     /// Whether this write created the key.
     pub created: bool,
@@ -69,7 +69,8 @@ pub struct Deleted {
     pub revision: u64,
 }
 
-/// How many pages of keys are deleted in one step if there are too many keys for a single step.
+/// How many list pages of keys `delete_prefix` deletes per request, if the prefix has too many keys
+/// for a single request.
 const DELETE_STEP_PAGES: usize = 5;
 
 impl Client {
@@ -129,7 +130,7 @@ impl Client {
         }))
     }
 
-    /// Deletes `key`. It is not an error if it does not exist.
+    /// Deletes `key`. A missing key is not an error.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -144,11 +145,12 @@ impl Client {
     }
 
     /// Deletes all keys that begin with `prefix` (1 to 4096 bytes). Up to 100,000 keys are deleted
-    /// in one step, and more of them in several. If several clusters share a shard map, each
-    /// deletes its keys in a step of its own.
+    /// in one atomic step; more keys take several steps. If several clusters share a shard map,
+    /// each cluster deletes its keys in a separate step.
     ///
     /// # Errors
-    /// As [`Client::put`]. If it takes several steps, some of the keys may have been deleted.
+    /// As [`Client::put`]. If the deletion takes several steps, some of the keys may have been
+    /// deleted.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<Deleted, Error> {
         if self.uses_grpc() {
             return grpc::keys::delete_prefix(self, prefix).await;
@@ -176,19 +178,19 @@ impl Client {
         }
     }
 
-    /// Deletes all keys with a prefix that are below `end`, in one step of each cluster.
+    /// Deletes all keys with a prefix that are below `end`, in one atomic step per cluster.
     async fn delete_before(&self, prefix: &[u8], end: Option<&[u8]>) -> Result<Deleted, Error> {
         let (first, cluster) = self.delete_range(prefix, end, self.is_sharded().await).await?;
         if cluster.is_none() {
             return Ok(first);
         }
-        // Other clusters have keys too, which the client did not know.
+        // The client did not know that the store is sharded. Repeat the delete on all clusters.
         let (others, _) = self.delete_range(prefix, end, true).await?;
         Ok(Deleted { deleted: first.deleted + others.deleted, ..others })
     }
 
-    /// Also returns the name of the cluster if only that one was asked, and others may have keys
-    /// too.
+    /// Sends one range delete, which reaches all clusters if `is_sharded`. The second result is the
+    /// cluster's name if the delete reached only one of several clusters.
     async fn delete_range(
         &self,
         prefix: &[u8],
@@ -214,7 +216,7 @@ impl Client {
         Ok((deleted, cluster))
     }
 
-    /// Reads and writes several keys in one step.
+    /// Reads and writes several keys atomically.
     ///
     /// # Errors
     /// As [`Client::put`]. It is not an error if a compare does not hold.
@@ -235,7 +237,8 @@ impl Client {
 }
 
 impl Client {
-    /// Lets a write be repeated, if the settings want that.
+    /// If `repeat_writes` is set, adds a random `Idempotency-Key`, which makes the write safe to
+    /// retry.
     pub(super) fn add_retry_key(&self, call: &mut Call) {
         if self.settings().repeat_writes {
             let key = format!("{:016x}{:016x}", random(), random());

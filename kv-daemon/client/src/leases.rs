@@ -20,9 +20,9 @@ impl Client {
     /// its id, which is given to keys with [`PutOptions`](crate::PutOptions). If the lease is not
     /// renewed in time, it ends, and its keys are deleted.
     ///
-    /// If several clusters share a shard map, a lease belongs to the one that owns `key`, and only
-    /// keys of that cluster can have it. The other methods need the same `key`, or another one of
-    /// that cluster. With a single cluster, it may be empty.
+    /// If several clusters share a shard map, a lease belongs to the cluster that owns `key`, and
+    /// only that cluster's keys can be attached to the lease. Pass the same `key`, or any key of
+    /// that cluster, to the other lease methods. With a single cluster, `key` may be empty.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -40,7 +40,7 @@ impl Client {
         Ok(granted.id)
     }
 
-    /// Gives a lease its full time again.
+    /// Restarts a lease's time to live.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if there is no such lease (any more).
@@ -49,7 +49,7 @@ impl Client {
             .await
     }
 
-    /// Shows a lease with its keys, and how long it still lives.
+    /// Shows a lease with its keys, and its remaining time to live.
     ///
     /// # Errors
     /// As [`Client::renew_lease`].
@@ -70,7 +70,7 @@ impl Client {
     /// The ids of all leases of the cluster that owns `key`.
     ///
     /// # Errors
-    /// Why they could not be read.
+    /// Why the leases could not be listed.
     pub async fn leases(&self, key: &[u8]) -> Result<Vec<u64>, Error> {
         #[derive(Deserialize)]
         struct Page {
@@ -88,7 +88,7 @@ impl Client {
         Ok(all)
     }
 
-    /// Also for renewals, which can be repeated like reads.
+    /// Sends a show or renew request. Both are safe to retry, so both use `Access::Read`.
     async fn lease_info(&self, call: Call, key: &[u8]) -> Result<LeaseInfo, Error> {
         let reply = self.request(non_empty(key), Access::Read, call).await?;
         LeaseJson::parse(&reply.body).map_err(Error::InvalidAnswer)

@@ -27,19 +27,20 @@
 //!
 //! - A read is retried until its timeout. A write is retried only if nothing of it was sent, or if
 //!   a server reports `not_applied`. With [`Settings::repeat_writes`], it is also retried if it may
-//!   have been applied: its `Idempotency-Key` tells the servers that they have carried it out
-//!   already.
+//!   have been applied: its `Idempotency-Key` lets the servers detect the duplicate and apply the
+//!   write only once.
 //! - Before the client asks all servers again, it waits, with exponential backoff and jitter.
 //! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
 //!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
 //!   answer names a larger epoch, it fetches the newer map in the background. On status 421, which
-//!   names the owner of the key, it corrects its copy and asks that owner, at most twice.
-//!   Without a map, all requests go to the servers it was given.
+//!   names the owner of the key, the client corrects its copy of the map and asks that owner, at
+//!   most twice. Without a map, all requests go to the configured servers.
 //! - Servers are tried in the order given, starting with the one that answered last.
 //!
-//! A request passes through `keys`, `leases` or `list` (builds it), `retry` (attempts, timeout),
-//! `route_cache` (which servers), `pool` (one exchange, idle connections) and `classify` (what the
-//! answer means). A watch (`watch`) and a backup (`backup`) have connections of their own.
+//! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
+//! (attempts, timeout), `route_cache` (which servers), `pool` (one exchange, idle connections) and
+//! `classify` (what the answer means). A watch (`watch`) and a backup (`backup`) have connections
+//! of their own.
 
 mod backup;
 mod classify;
@@ -88,17 +89,18 @@ use tls::ClientTls;
 pub struct Settings {
     /// Servers of one cluster, or of any clusters that share a shard map; at least one.
     pub servers: Vec<ServerUrl>,
-    /// How long a request may take, including retries. Default: 5 s. If it is shorter, more
+    /// How long a request may take, including retries. Default: 5 s. With a smaller value, more
     /// requests fail with [`Error::Timeout`] or [`Error::OutcomeUnknown`] while a leader is
-    /// elected, which takes about one second. If it is longer, callers wait longer for an error.
+    /// elected, which takes about one second. With a larger value, callers wait longer for an
+    /// error.
     pub timeout: Duration,
     /// Whether to fetch the shard map and ask the owner of a key directly. If false, the servers
     /// forward requests.
     pub use_shard_map: bool,
     /// Whether to repeat a write that may have been applied, so that [`Error::OutcomeUnknown`] is
     /// rare. Default: false, because the cluster then keeps the answer to each write for ten
-    /// minutes. It has room for about 300 writes per second. Writes beyond that are sent once, as
-    /// without this setting.
+    /// minutes. The cluster has room for the answers to about 300 writes per second. Writes beyond
+    /// that rate are sent only once, as without this setting.
     pub repeat_writes: bool,
     /// The certificates for `https://` URLs. Default: those that this machine trusts.
     pub tls: Option<Arc<ClientTls>>,
@@ -113,10 +115,10 @@ pub struct Settings {
 /// An API of the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// `docs/http-api.md`
+    /// The HTTP API (`docs/http-api.md`).
     #[default]
     Http,
-    /// That of etcd (`docs/etcd.md`). It has no shard map, and cannot repeat writes safely.
+    /// etcd's gRPC API (`docs/etcd.md`). It has no shard map, and cannot repeat writes safely.
     Grpc,
 }
 
@@ -193,10 +195,10 @@ impl Client {
         Client { inner: Arc::new(Inner { settings, pool, channels, routes, is_fetching }) }
     }
 
-    /// Opens a connection of its own to a server, for programs that speak HTTP themselves.
+    /// Opens a dedicated connection to a server, for programs that speak HTTP themselves.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A human-readable message that says why connecting failed.
     pub async fn connect(&self, server: &ServerUrl) -> Result<stream::Stream, String> {
         self.inner.pool.connect(server).await
     }
@@ -205,7 +207,7 @@ impl Client {
         self.settings().protocol == Protocol::Grpc
     }
 
-    /// The settings it was created with.
+    /// The settings that this client was created with.
     pub fn settings(&self) -> &Settings {
         &self.inner.settings
     }

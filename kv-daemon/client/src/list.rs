@@ -1,6 +1,6 @@
 //! Lists keys in order, page by page. If there are several clusters, the server that is asked
-//! merges their keys (`?scatter`); if one of them does not answer, the page is an error and never
-//! incomplete.
+//! merges their keys (`?scatter`); if any cluster does not answer, the request fails rather than
+//! return an incomplete page.
 
 use bytes::Bytes;
 
@@ -16,11 +16,11 @@ use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
 /// Which keys to list, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListOptions {
-    /// Only keys that start with this.
+    /// Only keys that start with this prefix.
     pub prefix: Bytes,
     /// Only keys at or after this one.
     pub start: Bytes,
-    /// Only keys before this one; empty: to the last key.
+    /// Only keys before this key. Empty means no upper bound.
     pub end: Bytes,
     /// In descending order.
     pub reverse: bool,
@@ -49,7 +49,7 @@ pub struct ListPage {
     pub items: Vec<Item>,
     /// Whether there are more keys after this page.
     pub more: bool,
-    /// The revision of the store; `None` if the keys can be of several clusters.
+    /// The revision of the store; `None` if the keys may come from several clusters.
     pub revision: Option<u64>,
 }
 
@@ -71,12 +71,12 @@ impl Client {
 }
 
 impl Listing {
-    /// The next page, of at most `limit` keys (1 to 10,000). After the last page it starts again.
-    /// Within each cluster a page is a consistent snapshot, but two pages can have different
-    /// revisions, unless [`ListOptions::same_revision`] is set.
+    /// The next page, of at most `limit` keys (1 to 10,000). After the last page, the listing
+    /// restarts from the first page. Within each cluster a page is a consistent snapshot, but two
+    /// pages can have different revisions, unless [`ListOptions::same_revision`] is set.
     ///
     /// # Errors
-    /// Why the page could not be read. It can be asked for again.
+    /// The page could not be read. Call `next` again to retry the same page.
     pub async fn next(&mut self, limit: u32) -> Result<ListPage, Error> {
         if self.client.uses_grpc() {
             return self.next_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await;
@@ -84,7 +84,7 @@ impl Listing {
         let mut is_sharded = self.client.is_sharded().await;
         let mut page = self.fetch(limit, is_sharded).await?;
         if page.cluster.is_some() {
-            // Other clusters have keys too, which the client did not know.
+            // The client did not know that the keys are sharded. Ask again, across all clusters.
             is_sharded = true;
             page = self.fetch(limit, is_sharded).await?;
         }
@@ -109,7 +109,7 @@ impl Listing {
         Ok(page)
     }
 
-    /// Asks for the next page of all clusters if `is_sharded`, and otherwise of one.
+    /// Fetches the next page: merged from all clusters if `is_sharded`, else from a single cluster.
     async fn fetch(&self, limit: u32, is_sharded: bool) -> Result<ReceivedPage, Error> {
         let limit = limit.clamp(1, LIST_ITEMS_MAX);
         let mut target = format!("/kv?limit={limit}");

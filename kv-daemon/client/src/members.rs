@@ -1,6 +1,6 @@
-//! Changes the members of the cluster of the given servers. Any of its nodes accepts these
-//! requests, and the leader decides. Unlike other requests, they never go to another cluster of the
-//! shard map.
+//! Changes the membership of the cluster that `Settings::servers` belong to. Any node accepts these
+//! requests, and the leader decides. Unlike other requests, membership requests never go to another
+//! cluster of the shard map.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -19,13 +19,14 @@ use crate::url::member_path;
 pub struct NewLeader {
     /// The name of the leader.
     pub id: String,
-    /// Whether it leads because of this request; false if it did so already.
+    /// Whether this request changed the leader; false if that node was already the leader.
     pub changed: bool,
 }
 
 impl Client {
-    /// Adds the node `name` at `host:port`, which must be running. Returns the member when it has
-    /// its final role, or its progress if that takes longer than the request may.
+    /// Adds the node `name` at `host:port`, which must be running. Returns the member once it has
+    /// its final role (voter or read replica). If that takes longer than the request's timeout,
+    /// returns the member's progress so far.
     ///
     /// # Errors
     /// After [`Error::InvalidRequest`], the node was not added, and the error says why.
@@ -45,17 +46,18 @@ impl Client {
         parse_json(&self.change_members(Method::PATCH, &target, Some(&body)).await?)
     }
 
-    /// Removes a member. Returns whether it is removed already; if not, the removal goes on.
+    /// Removes a member. Returns true if the removal is complete, false if it is still in progress.
     ///
     /// # Errors
-    /// As [`Client::add_member`], also if there is no such member.
+    /// As [`Client::add_member`]. Removing a member that does not exist is an error too.
     pub async fn remove_member(&self, name: &str) -> Result<bool, Error> {
         let target = format!("{}?existing", member_path(name));
         let reply = self.change_members(Method::DELETE, &target, None).await?;
         Ok(reply.status.as_u16() == 204)
     }
 
-    /// Transfers leadership to this member, or to the most up-to-date one. Returns the leader.
+    /// Transfers leadership to the member `to`, or to the most up-to-date member if `to` is `None`.
+    /// Returns the new leader.
     ///
     /// # Errors
     /// As [`Client::add_member`].
@@ -64,7 +66,7 @@ impl Client {
         parse_json(&self.change_members(Method::POST, "/cluster/leader", Some(&body)).await?)
     }
 
-    /// Sends the request to the first of the given servers that can be reached.
+    /// Sends the request to the first configured server that can be reached.
     async fn change_members(
         &self,
         method: Method,

@@ -1,6 +1,6 @@
-//! One HTTP exchange, over a connection that is kept for the next one. If it fails, the error says
-//! whether the server may have received the request. Once a request may have been sent, it is never
-//! sent again here.
+//! A connection pool: sends one HTTP request, reads the response, and keeps the connection for
+//! reuse. On failure, the error says whether the server may have received the request. The pool
+//! never resends a request that may have been sent.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -27,7 +27,8 @@ use kv_service::request::VALUE_BYTES_MAX;
 /// unknown outcome.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(45);
 
-/// How many idle connections are kept, to all servers together. Others are closed after use.
+/// How many idle connections are kept, to all servers together. Further connections are closed
+/// after use.
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
@@ -81,7 +82,7 @@ impl Reply {
     }
 }
 
-/// Why there is no response. The texts are for people.
+/// Why there is no response. The strings are human-readable messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExchangeError {
     /// Nothing of the request was sent.
@@ -107,10 +108,11 @@ pub struct Pool {
 
 impl Pool {
     /// A pool that uses these certificates and sends this token with every request. Without `tls`,
-    /// it trusts the authorities of this machine for `https://` URLs.
+    /// it trusts this machine's certificate authorities for `https://` URLs.
     pub fn new(tls: Option<Arc<ClientTls>>, token: Option<&str>) -> Pool {
         let authorization = token.map(|token| {
-            // A token that cannot be sent is not valid. The server refuses the request without it.
+            // A token with characters that a header cannot carry is invalid anyway. Send an empty
+            // token instead, so that the server refuses the request.
             let value = HeaderValue::from_str(&format!("Bearer {token}"));
             let mut value = value.unwrap_or(HeaderValue::from_static("Bearer"));
             value.set_sensitive(true);
@@ -185,11 +187,11 @@ impl Pool {
         }
     }
 
-    /// Sends `call` to `server` over a connection of its own, and returns as soon as the response
+    /// Sends `call` to `server` over a dedicated connection, and returns as soon as the response
     /// begins.
     ///
     /// # Errors
-    /// There is no response until `deadline`.
+    /// The request failed, or no response arrived before `deadline`.
     pub(crate) async fn stream(
         &self,
         server: &ServerUrl,
@@ -210,7 +212,8 @@ impl Pool {
         }
     }
 
-    /// The connection that was used last, unless it was idle for too long or is known to be closed.
+    /// Takes the most recently used idle connection to `server`. Discards connections that were
+    /// idle for too long or are known to be closed.
     fn take(&self, server: &ServerUrl) -> Option<Sender> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let list = idle.get_mut(server)?;
@@ -273,17 +276,17 @@ impl Pool {
         Ok(sender)
     }
 
-    /// Opens a connection that is not kept.
+    /// Opens a connection that is not part of the pool.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A human-readable message that says why connecting failed.
     pub async fn connect(&self, server: &ServerUrl) -> Result<Stream, String> {
-        static OF_THIS_MACHINE: OnceLock<Result<ClientTls, String>> = OnceLock::new();
+        static SYSTEM_TLS: OnceLock<Result<ClientTls, String>> = OnceLock::new();
         let tls = match &self.tls {
             Some(tls) if server.uses_tls() || tls.always => Some(&**tls),
             None if server.uses_tls() => {
                 let read = || ClientTls::read(TlsFiles::default(), HTTP, false);
-                Some(OF_THIS_MACHINE.get_or_init(read).as_ref().map_err(String::clone)?)
+                Some(SYSTEM_TLS.get_or_init(read).as_ref().map_err(String::clone)?)
             }
             _ => None,
         };
@@ -306,7 +309,7 @@ fn is_usable((sender, since): &IdleConnection) -> bool {
     since.elapsed() < IDLE_TIME_MAX && !sender.is_closed()
 }
 
-/// An error message without terms of the HTTP library.
+/// The message for an error, with hyper's jargon for a closed connection replaced by plain words.
 fn error_text(error: &hyper::Error) -> String {
     if error.is_incomplete_message() || error.is_closed() {
         return "the server closed the connection".to_owned();

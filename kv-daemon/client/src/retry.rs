@@ -23,7 +23,8 @@ const ANSWER_GRACE: Duration = Duration::from_millis(500);
 /// How long to wait for one server when fetching the shard map.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many redirects one request follows. More are only useful while the shard map keeps changing.
+/// How many redirects one request follows. More redirects would help only while the shard map keeps
+/// changing.
 const REDIRECTS_MAX: u32 = 2;
 
 /// The first wait before all servers are asked again. It doubles with each round, up to
@@ -33,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Sends a request, with retries, until it is answered or its timeout has passed. `key` is the
-    /// key that the request reads or writes, if it is a single one.
+    /// key that the request reads or writes, or `None` if the request is not about a single key.
     pub(super) async fn request(
         &self,
         key: Option<&[u8]>,
@@ -44,7 +45,8 @@ impl Client {
         let deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline).await;
         let (mut attempt, mut rounds, mut redirects) = (0, 0, 0);
-        // Whether an earlier attempt may have been applied.
+        // `is_repeatable`: the write has a retry key (`Idempotency-Key`), so resending it is safe.
+        // `may_be_applied`: an earlier attempt may have been applied.
         let (mut is_repeatable, mut may_be_applied) =
             (call.headers.contains_key(&IDEMPOTENCY_KEY), false);
         loop {
@@ -56,15 +58,15 @@ impl Client {
             let index = route.servers.index(attempt);
             let server = &route.servers.list()[index];
             let left = deadline.saturating_duration_since(Instant::now());
-            let is_patient = access == Access::Write && !is_repeatable;
-            let time = attempt_timeout(is_patient, left, count);
+            let is_unsafe_to_resend = access == Access::Write && !is_repeatable;
+            let time = attempt_timeout(is_unsafe_to_resend, left, count);
             let sent = with_timeout_and_epoch(&call, time, route.epoch);
             let until = Instant::now() + time + ANSWER_GRACE;
             let result = self.exchange(server, &sent, until).await;
             let next = classify(access, result);
             let is_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_unknown;
-            let with_server = |error| with_server(server, known_outcome(error, may_be_applied));
+            let with_server = |error| with_server(server, error_to_report(error, may_be_applied));
             let (retry_after, error) = match next {
                 NextStep::Return(reply) => {
                     route.servers.prefer(index);
@@ -72,7 +74,8 @@ impl Client {
                 }
                 NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
                 NextStep::Fail(error) => return Err(with_server(error)),
-                // The other cluster does not know whether the earlier attempt was applied here.
+                // Do not follow a redirect if an earlier attempt may have been applied: the new
+                // owner does not know the retry key, and could apply the write again.
                 NextStep::Redirect { error, .. }
                     if redirects == REDIRECTS_MAX || may_be_applied =>
                 {
@@ -86,7 +89,8 @@ impl Client {
                     }
                     continue;
                 }
-                // The cluster has no room for the answer. Send the write without a retry key.
+                // The cluster has no room to store the answer for retries. Send the write without a
+                // retry key.
                 NextStep::Retry { error: Error::NotApplied(problem), .. }
                     if problem.kind == "retry-keys-full" && !may_be_applied =>
                 {
@@ -107,7 +111,8 @@ impl Client {
                 return Err(with_server(error));
             }
             tokio::time::sleep(wait).await;
-            // No server of the owner could answer: perhaps another cluster owns the key now.
+            // No server of the cluster that owns the key could answer: perhaps another cluster owns
+            // the key now.
             if route.epoch.is_some() && attempt % count == 0 {
                 self.fetch_map(deadline).await;
             }
@@ -143,7 +148,8 @@ impl Client {
         self.exchange(server, &sent, Instant::now() + timeout + ANSWER_GRACE).await
     }
 
-    /// Fetches the shard map. `None`: the servers have none, so they are a single cluster.
+    /// Fetches the shard map. Returns `None` if the servers have no map, which means that they are
+    /// a single cluster.
     ///
     /// # Errors
     /// No server could answer.
@@ -184,8 +190,8 @@ impl Client {
     }
 
     /// Asks one server after the other for the shard map, until one sends it. If the client knows
-    /// of no map, the first server without a map ends the search too. Returns the last error if
-    /// there was no result.
+    /// of no map, the first server without a map ends the search too. Returns `None` on success,
+    /// and the last error if the search failed.
     async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
@@ -217,7 +223,7 @@ impl Client {
                     routes.not_modified();
                     return None;
                 }
-                // This cluster has no map. Others may have one.
+                // This server's cluster has no map, but another cluster may. Keep asking.
                 404 if routes.knows_of_map() => {}
                 404 => {
                     routes.no_map_found();
@@ -269,16 +275,16 @@ fn with_timeout_and_epoch(call: &Call, left: Duration, epoch: Option<Epoch>) -> 
     call
 }
 
-/// How long to wait for one server. A write without a retry key `is_patient`: it uses all the time
-/// that is left, because sending it to another server could apply it twice. Other requests leave
-/// time to ask another server, if there is one.
-fn attempt_timeout(is_patient: bool, left: Duration, servers: usize) -> Duration {
-    if is_patient || servers == 1 { left } else { left / 2 }
+/// How long to wait for one server. A write without a retry key (`is_unsafe_to_resend`) gets all
+/// the time that is left, because sending it to another server could apply it twice. Other requests
+/// leave time to ask another server, if there is one.
+fn attempt_timeout(is_unsafe_to_resend: bool, left: Duration, servers: usize) -> Duration {
+    if is_unsafe_to_resend || servers == 1 { left } else { left / 2 }
 }
 
 /// The error to report for a request. If an earlier attempt may have been applied, the outcome is
 /// unknown unless this error is about the write itself: its condition failed, or it is too large.
-fn known_outcome(error: Error, may_be_applied: bool) -> Error {
+fn error_to_report(error: Error, may_be_applied: bool) -> Error {
     match error {
         Error::OutcomeUnknown(_) | Error::ConditionFailed { .. } | Error::TooLarge(_) => error,
         error if may_be_applied => Error::OutcomeUnknown(error.to_string()),
@@ -286,9 +292,9 @@ fn known_outcome(error: Error, may_be_applied: bool) -> Error {
     }
 }
 
-/// How long to wait before the servers are asked again: exponential backoff with jitter. It doubles
-/// each round, and a random part of up to one half is taken off, so that clients that failed
-/// together do not retry together.
+/// How long to wait before the servers are asked again: exponential backoff with jitter. The wait
+/// doubles each round, and a random part of up to one half is taken off, so that clients that
+/// failed together do not retry together.
 pub(super) fn backoff(round: u32, random: u64) -> Duration {
     let full = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
     let fraction = (random >> 11) as f64 / (1u64 << 53) as f64;

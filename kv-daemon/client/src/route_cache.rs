@@ -1,5 +1,5 @@
 //! Where a client sends its requests: the servers it was given and, if there is one, the shard map.
-//! Updates its copy of the map from answers; never sends a request itself.
+//! This module updates the client's copy of the map from answers, and never sends a request itself.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -78,7 +78,7 @@ struct Cached {
     router: Option<Router>,
     /// The servers of each cluster that was asked so far.
     clusters: HashMap<MemberId, Arc<Servers>>,
-    /// The servers the client was given, then those of all members of the map.
+    /// The servers the client was given, then those of every cluster in the map.
     all_servers: Option<Arc<Servers>>,
     /// An answer named an epoch although there was no map when we last asked.
     map_was_created: bool,
@@ -161,8 +161,8 @@ impl RouteCache {
         }
     }
 
-    /// Corrects the owner of one slot. Returns false if the redirect is not newer than the map:
-    /// then only a newer map helps.
+    /// Corrects the owner of one slot (a group of keys that hash alike) from a redirect. Returns
+    /// false if the redirect is not newer than the map: then only a newer map helps.
     pub(super) fn on_redirect(&self, moved: &Moved) -> bool {
         let mut cached = self.write();
         let Some(router) = &mut cached.router else { return false };
@@ -182,7 +182,7 @@ impl RouteCache {
     /// Replaces the map by one that was fetched.
     ///
     /// # Errors
-    /// The new map is older than the current one or contradicts it. The current one is kept.
+    /// The new map is older than the current map or contradicts it. The current map is kept.
     pub(super) fn update(&self, map: ShardMap) -> Result<(), carp::ShardMapError> {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
@@ -203,7 +203,7 @@ impl RouteCache {
         Ok(())
     }
 
-    /// The servers the client was given and those of all members, without duplicates.
+    /// The servers the client was given and those of every cluster in the map, without duplicates.
     fn with_members(&self, map: &ShardMap) -> Servers {
         let urls = map.members().iter().flat_map(|member| &member.urls);
         let members = urls.filter_map(|url| url.parse().ok());
@@ -212,12 +212,12 @@ impl RouteCache {
         Servers::new(all.filter(|server: &ServerUrl| seen.insert(server.clone())).collect())
     }
 
-    /// No server could send the map.
+    /// Records that no server could send the map.
     pub(super) fn fetch_failed(&self) {
         self.write().failed_at = Some(Instant::now());
     }
 
-    /// A server said that the map has not changed.
+    /// Records that a server said that the map has not changed.
     pub(super) fn not_modified(&self) {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
@@ -233,7 +233,7 @@ impl RouteCache {
         cached.router.is_some() || cached.map_was_created
     }
 
-    /// There is no map.
+    /// Records that there is no map, and drops all cached routes.
     pub(super) fn no_map_found(&self) {
         *self.write() = Cached { fetched_at: Some(Instant::now()), ..Cached::default() };
     }
@@ -314,7 +314,7 @@ mod tests {
         let owner = MemberId::new("c").unwrap();
         let moved = Moved { slot, owner, slot_epoch: 2, epoch: Epoch(2), urls };
         assert!(routes.on_redirect(&moved));
-        assert!(!routes.on_redirect(&moved), "the second time it is not new");
+        assert!(!routes.on_redirect(&moved), "a repeated redirect is not new");
         assert_eq!(authority(&routes.route(key.as_bytes())), "127.0.0.1:3");
         assert_eq!(routes.freshness(), Freshness::Stale);
     }

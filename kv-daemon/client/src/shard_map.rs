@@ -16,20 +16,20 @@ use crate::url::ServerUrl;
 /// The answer of a cluster that was sent a shard map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct InstalledMap {
-    /// The epoch of the map in force there now.
+    /// The epoch of the map that the cluster uses now.
     pub epoch: u64,
     /// Whether the map has changed; false if it was already in force.
     pub changed: bool,
 }
 
 impl Client {
-    /// Installs a shard map in one cluster: that of the first server that can be reached. Clusters
-    /// that already have a map fetch the new one from there. A cluster without a map has to get it
-    /// by [`Client::set_shard_map_at`].
+    /// Installs a shard map in the cluster of the first server that can be reached. Clusters that
+    /// already have a map fetch the new one from there. A cluster without a map must be sent the
+    /// map directly, with [`Client::set_shard_map_at`].
     ///
     /// # Errors
-    /// After [`Error::InvalidRequest`], the map is invalid (400) or cannot replace the one in force
-    /// (409). After [`Error::OutcomeUnknown`], the map may be in force.
+    /// [`Error::InvalidRequest`] if the map is invalid (400) or cannot replace the current map
+    /// (409). [`Error::OutcomeUnknown`] if the map may or may not have been installed.
     pub async fn set_shard_map(&self, map: &ShardMap) -> Result<InstalledMap, Error> {
         parse_json(&self.request(None, Access::Write, put_map(map)).await?)
     }

@@ -18,7 +18,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// The socket below.
+    /// The underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Stream::Plain(socket) => socket,

@@ -19,7 +19,7 @@ pub const HTTP: &[u8] = b"http/1.1";
 /// A certificate chain and its private key, each in a PEM file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// The certificate, followed by those between it and its authority.
+    /// The certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     /// The private key.
     pub key: PathBuf,
@@ -28,8 +28,8 @@ pub struct CertificateFiles {
 /// The settings of outgoing connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// A PEM file with the authorities that sign the certificates of servers; `None`: the
-    /// authorities that this machine trusts.
+    /// A PEM file with the certificate authorities (CAs) that sign the certificates of servers;
+    /// `None`: the authorities that this machine trusts.
     pub authorities: Option<PathBuf>,
     /// The certificate of this program, for servers that ask for one.
     pub own: Option<CertificateFiles>,
@@ -44,7 +44,7 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the files. `protocol` is what the connections are for, such as [`HTTP`].
+    /// Reads the files. `protocol` is the ALPN protocol name, such as [`HTTP`].
     ///
     /// # Errors
     /// A file cannot be read or is not valid.
@@ -59,7 +59,7 @@ impl ClientTls {
     /// Reads the files again if they have changed; see [`FromFiles::refresh`].
     ///
     /// # Errors
-    /// A file is not valid. The old ones stay in use.
+    /// A file is not valid. The previously loaded certificates stay in use.
     pub fn refresh(&self) -> Result<bool, String> {
         self.config.refresh()
     }
@@ -67,7 +67,7 @@ impl ClientTls {
     /// Encrypts a connection to `host:port`, and checks that the server is that host.
     ///
     /// # Errors
-    /// Why that is not possible, for people.
+    /// A human-readable message that says why the TLS connection could not be set up.
     pub async fn encrypt(&self, address: &str, stream: TcpStream) -> Result<Stream, String> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
@@ -105,15 +105,15 @@ fn client_config(files: &TlsFiles, protocol: &[u8]) -> Result<ClientConfig, Stri
 }
 
 /// The implementation of the cryptography.
-#[expect(deprecated, reason = "the other one needs minutes and cmake to build")]
+#[expect(deprecated, reason = "the alternative, aws-lc-rs, needs cmake and takes minutes to build")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Reads a file with the certificates of authorities.
+/// Reads a file of CA certificates.
 ///
 /// # Errors
-/// It cannot be read, or has none.
+/// The file cannot be read, or contains no certificate.
 pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for certificate in read_certificates(path)? {
@@ -125,7 +125,7 @@ pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
 /// Reads a certificate and its key.
 ///
 /// # Errors
-/// One of them cannot be read.
+/// The certificate or the key cannot be read.
 pub fn read_certificate(
     files: &CertificateFiles,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {

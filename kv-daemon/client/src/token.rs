@@ -4,12 +4,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// What a client shows to a server.
+/// The credentials that a client presents to a server.
 #[derive(PartialEq, Eq)]
 pub struct Credentials {
     /// The name of the client, if it has sent one.
     pub name: Option<String>,
-    /// Its token.
+    /// The client's token.
     pub token: String,
 }
 
@@ -28,10 +28,10 @@ impl Credentials {
     }
 }
 
-/// Checks the prefixes to which a token is limited.
+/// Checks the key prefixes to which a token is limited.
 ///
 /// # Errors
-/// The broken rule, for people.
+/// A human-readable message that names the broken rule.
 pub fn check_prefixes(prefixes: &[String], is_admin: bool) -> Result<(), String> {
     if is_admin && !prefixes.is_empty() {
         return Err("an admin cannot be limited to prefixes".to_owned());

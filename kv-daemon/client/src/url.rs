@@ -23,7 +23,7 @@ impl ServerUrl {
         ServerUrl { uses_tls: true, ..self }
     }
 
-    /// Whether it begins with `https://`.
+    /// Whether the URL begins with `https://`.
     pub fn uses_tls(&self) -> bool {
         self.uses_tls
     }
@@ -43,8 +43,8 @@ impl fmt::Display for ServerUrl {
 impl FromStr for ServerUrl {
     type Err = String;
 
-    /// Accepts `http://host:port`, `http://host` (port 80), `host:port`, and `https://` (port 443),
-    /// each with or without a slash at the end.
+    /// Accepts `http://host:port`, `http://host` (port 80), `host:port`, and the same forms with
+    /// `https://` (default port 443), each with or without a slash at the end.
     fn from_str(text: &str) -> Result<ServerUrl, String> {
         let wrong = || format!("`{text}` is not a server URL; use the form http://127.0.0.1:8001");
         let uses_tls = text.starts_with("https://");

@@ -25,12 +25,12 @@ use crate::retry::{backoff, random};
 use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
-/// A server sends something at least every 15 seconds. A connection on which nothing came for this
-/// time is broken.
+/// A server sends something at least every 15 seconds. A connection that is silent for this long is
+/// considered broken.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
-/// The longest event, in bytes. One with the largest possible values is longer and cannot be
-/// received.
+/// The size limit for one event, in bytes. An event that carries a value of the largest possible
+/// size exceeds this limit and cannot be received.
 const EVENT_BYTES_MAX: usize = 1 << 30;
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -40,9 +40,9 @@ static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub struct WatchOptions {
     /// The keys.
     pub range: KeyRange,
-    /// Begin with the change at this position, or the first one after it; `None`: with the next
-    /// change. To miss nothing after a read, give its revision plus one. Only for keys of a single
-    /// cluster, because each has its own revisions.
+    /// Begin with the change at this position, or the first one after it; `None`: begin with the
+    /// next change. To miss nothing after a read, pass the revision of the read plus one. Use this
+    /// only for keys of a single cluster, because each cluster has its own revisions.
     pub from: Option<EventId>,
     /// Include the record before each change.
     pub with_previous: bool,
@@ -57,9 +57,10 @@ pub struct Watcher {
 
 impl Client {
     /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
-    /// of them, the events of all clusters are merged; then only those of one cluster are in order.
+    /// of them, the events of all clusters are merged; events are then ordered only within each
+    /// cluster.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
-        // A slow receiver holds up the connection, and not a queue here.
+        // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         let is_sharded = self.is_sharded().await;
@@ -80,7 +81,7 @@ impl Client {
                 client: self.clone(),
                 options: options.clone(),
                 servers,
-                last_id: options.from.map(|first| id_before(first).to_string()),
+                resume_after: options.from.map(|first| id_before(first).to_string()),
                 events: sender.clone(),
             };
             tasks.spawn(cluster.run());
@@ -95,7 +96,7 @@ impl Watcher {
     /// # Errors
     /// [`Error::Unavailable`] if no server could be reached for as long as the timeout of the
     /// client; the watch goes on trying. Any other error ends the watch of one cluster. After the
-    /// last one has ended, `next` returns `None`.
+    /// watches of all clusters have ended, `next` returns `None`.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         self.events.recv().await
     }
@@ -106,8 +107,9 @@ struct ClusterWatch {
     client: Client,
     options: WatchOptions,
     servers: Arc<Servers>,
-    /// The position of the last event, or of the beginning.
-    last_id: Option<String>,
+    /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
+    /// event, the position just before the start of the watch.
+    resume_after: Option<String>,
     events: mpsc::Sender<Result<Event, Error>>,
 }
 
@@ -115,7 +117,7 @@ struct ClusterWatch {
 enum Ended {
     /// Try the next server.
     Retry(String),
-    /// Tell the receiver.
+    /// Report the error to the receiver, and stop.
     Fatal(Error),
     /// Nobody receives the events any more.
     Dropped,
@@ -128,9 +130,9 @@ impl ClusterWatch {
         loop {
             let index = self.servers.index(attempt);
             let server = self.servers.list()[index].clone();
-            let before = self.last_id.clone();
+            let before = self.resume_after.clone();
             let ended = self.follow(&server).await;
-            if before != self.last_id {
+            if before != self.resume_after {
                 // The server has sent something.
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
@@ -163,7 +165,7 @@ impl ClusterWatch {
         if self.options.with_previous {
             push_param(&mut call.target, "prev", b"true");
         }
-        if let Some(id) = self.last_id.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
+        if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
             call.headers.insert(&LAST_EVENT_ID, id);
         }
         let deadline = Instant::now() + self.client.settings().timeout;
@@ -178,9 +180,9 @@ impl ClusterWatch {
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
             return refused(&Reply { status: head.status, headers: head.headers, body });
         }
-        if self.last_id.is_none() {
+        if self.resume_after.is_none() {
             let begin = head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
-            self.last_id = begin.map(str::to_owned);
+            self.resume_after = begin.map(str::to_owned);
         }
         let mut messages = MessageReader::default();
         loop {
@@ -206,7 +208,7 @@ impl ClusterWatch {
                 _ => {}
             }
             if !message.id.is_empty() {
-                self.last_id = Some(message.id);
+                self.resume_after = Some(message.id);
             }
             if self.events.is_closed() {
                 return Ended::Dropped;
@@ -245,7 +247,7 @@ struct Message {
 #[derive(Default)]
 struct MessageReader {
     buffer: BytesMut,
-    /// Up to here, the buffer has no end of a line.
+    /// How many bytes at the start of `buffer` are known to contain no newline.
     searched: usize,
     message: Message,
 }
@@ -287,7 +289,7 @@ impl MessageReader {
             let line = line.trim_end_matches('\r');
             if line.is_empty() {
                 let message = std::mem::take(&mut self.message);
-                // A comment is followed by an empty line too.
+                // An empty line also follows a comment, which is not an event: skip it.
                 if message != Message::default() {
                     return Some(message);
                 }

@@ -1,5 +1,5 @@
-//! Command lines that people bring along from other programs work as they stand, except that each
-//! port is replaced by a free one.
+//! Checks that command lines written for other key-value stores work unchanged. The tests only
+//! replace each port with a free one.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};
@@ -10,14 +10,14 @@ use tempfile::TempDir;
 /// Runs the lines of a script, and stops the servers at the end.
 struct Shell {
     dir: TempDir,
-    /// The ports in the lines, and those that are used instead.
+    /// Pairs of a port in the command lines and the free port that replaces it.
     ports: Vec<(u16, u16)>,
     servers: Vec<Child>,
 }
 
 impl Shell {
     fn new(ports: &[u16]) -> Shell {
-        // All are bound at the same time, so that no port is given twice.
+        // Bind all listeners at the same time, so that the OS hands out no port twice.
         let listeners: Vec<TcpListener> =
             ports.iter().map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let free = listeners.iter().map(|it| it.local_addr().unwrap().port());
@@ -47,7 +47,7 @@ impl Shell {
         self.servers.push(command.spawn().unwrap());
     }
 
-    /// Repeats a command until it succeeds and prints this.
+    /// Repeats a command until it succeeds and its output contains `expected`.
     fn expect(&self, line: &str, expected: &str) {
         let give_up = Instant::now() + Duration::from_secs(60);
         loop {
@@ -82,8 +82,8 @@ fn three_servers_with_two_ports_each() {
     shell.expect(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node3", "address": "127.0.0.1:7003"}'"#, r#""id":"node3""#);
     shell.expect(r#"curl -sf -X PUT http://127.0.0.1:8081/api/v1/kv/mykey -H "Content-Type: application/json" -d '{"key":"mykey","value":"SGVsbG8sIFdvcmxkIQ=="}'"#, "mykey");
 
-    // The client asks the server on port 8081 if it is given none. That port is replaced here, so
-    // it has to be named.
+    // The client defaults to port 8081. This test replaces that port, so it must pass `--server`
+    // explicitly.
     let server = "--server http://127.0.0.1:8081 --timeout 30";
     for (line, expected) in [
         ("get mykey", "Hello, World!"),

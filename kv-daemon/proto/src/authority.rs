@@ -1,15 +1,16 @@
-//! Overwrites the value of the header `:authority` in the bytes that a client of HTTP/2 sends.
+//! Overwrites the value of the header `:authority` in the bytes that an HTTP/2 client sends.
 //!
-//! Clients of gRPC put their configured target there, such as `http://host:2379` (etcdctl 3.4) or a list
-//! of addresses. etcd does not look at it, and neither does a node, but the crate h2 refuses a call
-//! unless it is `host:port`.
+//! gRPC clients put their configured target in that header, such as `http://host:2379` (etcdctl
+//! 3.4) or a list of addresses. etcd ignores the value, and so does this server, but the h2 crate
+//! refuses a call unless the value is `host:port`.
 //!
-//! Each byte becomes an `X`. So frames keep their lengths, and the entry in the table of HPACK (RFC 7541)
-//! is not larger than that of the client, whose indexes therefore stay valid.
+//! Each byte of the value becomes an `X`, so frames keep their lengths. The header's entry in the
+//! server's HPACK table (RFC 7541) is then no larger than in the client's table. So the server
+//! evicts no entry earlier than the client does, and the client's table indexes stay valid.
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
-/// The type of a frame with headers, and two of its flags.
+/// The frame type HEADERS, and two of its flags.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
@@ -21,15 +22,15 @@ const NAME_INDEX: u8 = 1;
 /// `X` in the Huffman code of HPACK.
 const HUFFMAN_X: u8 = 0xfc;
 
-/// Follows the bytes of one connection from their beginning.
+/// Overwrites `:authority` on one connection. Must see every byte, starting with the first.
 #[derive(Debug)]
 pub struct AuthorityEraser {
-    /// How many of the next bytes are of no interest.
+    /// How many of the next bytes to pass through unchanged.
     skipped: usize,
-    /// How many bytes of headers follow them. Then the next frame begins.
+    /// How many bytes of headers follow the skipped bytes. Then the next frame begins.
     header_bytes: usize,
     expected: Expected,
-    /// What has arrived of the head of the next frame.
+    /// The bytes of the next frame's head that have arrived so far.
     head: Vec<u8>,
 }
 
@@ -61,7 +62,7 @@ impl Default for AuthorityEraser {
 }
 
 impl AuthorityEraser {
-    /// Changes the next bytes of the connection.
+    /// Overwrites, in place, any `:authority` value in the next bytes of the connection.
     pub fn erase(&mut self, mut bytes: &mut [u8]) {
         loop {
             let skipped = self.skipped.min(bytes.len());
@@ -90,7 +91,8 @@ impl AuthorityEraser {
         };
         self.head.clear();
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        // Clients of gRPC use no padding, and send `:authority` in the first frame of a call.
+        // Skip padded frames and CONTINUATION frames: gRPC clients use no padding, and send
+        // `:authority` in the first frame of a call.
         self.skipped = match (kind, flags & (PADDED | PRIORITY)) {
             (HEADERS, 0) => 0,
             (HEADERS, PRIORITY) => PRIORITY_BYTES.min(length),
@@ -101,7 +103,8 @@ impl AuthorityEraser {
 }
 
 impl Expected {
-    /// RFC 7541, sections 5 and 6.
+    /// Returns the parser state after `byte`, and overwrites `byte` if it is part of the
+    /// `:authority` value. See RFC 7541, sections 5 and 6.
     fn after(self, byte: &mut u8) -> Expected {
         let (has_high_bit, low_bits) = (0x80 <= *byte, usize::from(*byte & 0x7f));
         match self {
@@ -122,7 +125,7 @@ impl Expected {
             Expected::RestOfIndex { .. } if has_high_bit => self,
             Expected::RestOfIndex { has_value: true } => Expected::value(false),
             Expected::RestOfIndex { has_value: false } => Expected::Header,
-            // Here the high bit means the Huffman code.
+            // In the first byte of a length, the high bit means that the text is Huffman-coded.
             Expected::Length(mut text) => {
                 match &mut text {
                     Text::Name { is_authority } => *is_authority = usize::from(*byte) == NAME.len(),

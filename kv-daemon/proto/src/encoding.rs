@@ -3,8 +3,8 @@
 //! A frame is a byte that says whether the message is compressed, its length (4 bytes, big-endian),
 //! and the message.
 //!
-//! Two bytes can stand for an operation that takes 150 in memory. So the parts of a request are
-//! counted before it is decoded.
+//! An operation that is encoded in two bytes can take 150 bytes of memory once decoded. To bound
+//! memory, the operations of a request are counted before the request is decoded.
 
 use std::any::TypeId;
 
@@ -19,7 +19,8 @@ use crate::status::{Code, Status};
 
 const FRAME_HEAD_BYTES: usize = 5;
 
-/// How many compares and operations a transaction has at most, with those of nested transactions.
+/// How many compares and operations a transaction has at most, including those of nested
+/// transactions.
 pub const OPERATIONS_MAX: usize = 20_000;
 /// How many objects, arrays and commas a request in JSON has at most. A put has four.
 const JSON_PARTS_MAX: usize = 4 * OPERATIONS_MAX;
@@ -44,7 +45,7 @@ impl Encoding {
     /// Encodes a message, with its frame.
     ///
     /// # Panics
-    /// If it has more than 4 GiB or, in JSON, a number that its enum does not have.
+    /// If the message is larger than 4 GiB or, for JSON, an enum field holds an undefined number.
     pub fn encode(self, message: &impl Message) -> Vec<u8> {
         let length = message.encoded_len();
         let mut out = Vec::with_capacity(FRAME_HEAD_BYTES + length);
@@ -59,7 +60,7 @@ impl Encoding {
             Encoding::JsonStream => ("{\"result\":", "}\n"),
         };
         out.put_slice(before.as_bytes());
-        serde_json::to_writer(&mut out, message).expect("its enums are valid");
+        serde_json::to_writer(&mut out, message).expect("enum fields are valid");
         out.put_slice(after.as_bytes());
         out
     }
@@ -67,7 +68,7 @@ impl Encoding {
     /// Decodes what [`take_frame`] or [`take_document`] has returned. Unknown fields are ignored.
     ///
     /// # Errors
-    /// It is not such a message, or has too many parts.
+    /// The bytes are not a valid `T`, or contain too many operations.
     pub fn decode<T: Message>(self, bytes: Bytes) -> Result<T, Status> {
         if self != Encoding::Grpc {
             return serde_json::from_value(parse_json(&bytes)?).map_err(Status::invalid);
@@ -79,10 +80,10 @@ impl Encoding {
     }
 }
 
-/// Takes the message of the first frame out of the buffer. `None` if it has not arrived completely.
+/// Takes the message of the first frame out of the buffer. `None` if the frame is still incomplete.
 ///
 /// # Errors
-/// It is compressed, or longer than `bytes_max`.
+/// The message is compressed, or longer than `bytes_max`.
 pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
     let Some(mut head) = buffer.get(..FRAME_HEAD_BYTES) else { return Ok(None) };
     if head.get_u8() != 0 {
@@ -102,7 +103,7 @@ pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Byte
 /// Takes the first JSON document out of a whole body. `None` if there are no more.
 ///
 /// # Errors
-/// It is not JSON.
+/// The body is not valid JSON.
 pub fn take_document(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
     let mut documents = Deserializer::from_slice(body).into_iter::<IgnoredAny>();
     let first = documents.next().transpose().map_err(Status::invalid)?;
@@ -110,9 +111,9 @@ pub fn take_document(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
     Ok(first.map(|_| body.split_to(length)))
 }
 
-/// As for etcd, no text is an empty message, and a field that is `null` is left out.
+/// Parses JSON as etcd does: empty input is an empty message, and `null` fields are ignored.
 fn parse_json(text: &[u8]) -> Result<Value, Status> {
-    // Keys and values are base64, which has none of these.
+    // Keys and values do not inflate the count: they are base64, which has no `{`, `[` or `,`.
     if JSON_PARTS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
         return Err(Status::TOO_MANY_OPERATIONS);
     }
@@ -160,7 +161,7 @@ fn count_operations(transaction: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Reads up to the end of the next field that has a length. Returns its number and its content.
+/// Reads past the next length-delimited field. Returns its field number and its content.
 fn next_nested<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(message).map_err(Status::invalid)?;

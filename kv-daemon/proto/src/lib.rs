@@ -19,5 +19,5 @@ pub use generated::*;
 /// The version of etcd whose API this is. Clients choose features by it: Kubernetes asks for the
 /// progress of watches only from 3.5.13 on.
 pub const ETCD_VERSION: &str = "3.5.13";
-/// The same for the cluster, which has no patch level.
+/// The etcd version reported for the cluster. Its patch level is always 0.
 pub const ETCD_CLUSTER_VERSION: &str = "3.5.0";

@@ -1,5 +1,5 @@
-//! The errors of calls: a code of gRPC and a text. Clients recognize the errors of etcd by their exact
-//! texts, so those must not change.
+//! The errors of calls: a gRPC status code and a message. Clients recognize etcd's errors by their
+//! exact messages, so the messages must not change.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -54,7 +54,7 @@ pub struct Status {
     pub message: Cow<'static, str>,
 }
 
-#[expect(missing_docs, reason = "each has its text")]
+#[expect(missing_docs, reason = "the message of each constant describes it")]
 impl Status {
     pub const EMPTY_KEY: Status = fixed(Code::InvalidArgument, "etcdserver: key is not provided");
     pub const KEY_NOT_FOUND: Status = fixed(Code::InvalidArgument, "etcdserver: key not found");
@@ -115,7 +115,8 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// The request breaks a rule, which `why` states. It is cut, because it may quote the request.
+    /// The request breaks a rule, which `why` states. The message is truncated to 200 characters,
+    /// because it may quote the request.
     pub fn invalid(why: impl fmt::Display) -> Status {
         Status::new(Code::InvalidArgument, format!("{:.200}", why.to_string()))
     }

@@ -1,4 +1,4 @@
-//! Checks that `src/generated` is what `etcd.proto` describes. `UPDATE=1` writes it again.
+//! Checks that `src/generated` matches `etcd.proto`. Run with `UPDATE=1` to regenerate the files.
 
 use std::{env, fs};
 

@@ -3,7 +3,8 @@
 //!
 //! They use one thread, no sockets and no log. `fill` and `recover` build the whole store: `fill`
 //! by applying a million commands, as a node does when it replays its log, and `recover` from a
-//! snapshot in the target directory. The others measure single operations on a filled store.
+//! snapshot in the target directory. The other benchmarks measure single operations on a filled
+//! store.
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -50,8 +51,8 @@ fn put(bencher: Bencher<'_, '_>) {
     replace_values(bencher, &mut filled());
 }
 
-// A view exists while a snapshot is written. The first change of each node of the map then copies
-// that node.
+// A view is a copy-on-write clone of the store, held for example while a snapshot is written. While
+// a view exists, the first change to each tree node copies that node.
 #[divan::bench(min_time = 1)]
 fn put_while_a_view_is_held(bencher: Bencher<'_, '_>) {
     let mut store = filled();
@@ -125,8 +126,8 @@ fn put_command(number: u64) -> Bytes {
 /// Key `number` of a million, 16 bytes long. Consecutive numbers give keys that are far apart in
 /// key order.
 fn key(number: u64) -> [u8; 16] {
-    // It is odd and not a multiple of five, so that a million numbers give a million different
-    // keys.
+    // The stride is coprime to `KEYS` (odd and not a multiple of five), so that a million numbers
+    // give a million different keys.
     const STRIDE: u64 = 618_033_989;
     let mut key = *b"key:000000000000";
     let mut left = number % KEYS * STRIDE % KEYS;

@@ -44,7 +44,7 @@ pub struct BackupInfo {
     pub format: u32,
     /// The id of the cluster.
     pub cluster: String,
-    /// When it was made, in seconds since 1970.
+    /// When the backup was made, in seconds since 1970.
     pub created: u64,
     /// The revision of the store.
     pub revision: u64,
@@ -59,7 +59,7 @@ pub struct BackupInfo {
 /// Why a file is not a valid backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupError {
-    /// The byte of the file at which it is noticed.
+    /// The byte offset in the file at which the problem was found.
     pub position: u64,
     /// What is wrong.
     pub what: String,
@@ -112,7 +112,8 @@ impl BackupEncoder {
     }
 
     /// The next bytes of the file; `None` after the last. Takes about a millisecond, except for the
-    /// beginning of the snapshot: all leases and kept answers are encoded at once.
+    /// beginning of the snapshot: all leases, and all answers kept for retried writes, are encoded
+    /// at once.
     pub fn next_piece(&mut self) -> Option<Bytes> {
         let mut out = Vec::new();
         match &self.next {
@@ -182,7 +183,7 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     restored.map(|()| (info, store))
 }
 
-/// Reads a backup, and hands over each piece of the snapshot.
+/// Reads a backup, and passes each block of the snapshot to `take`.
 fn read(
     file: impl Read,
     mut take: impl FnMut(Bytes) -> Result<(), String>,

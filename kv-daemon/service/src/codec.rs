@@ -28,7 +28,8 @@ use crate::request::{Answer, Failure, LIST_ITEMS_MAX, Listed, OperationResult, R
 /// The only version of the format that this program reads and writes.
 const VERSION: u8 = 4;
 
-/// The longest head, in bytes: 64 MiB. The largest is that of a list of 10,000 keys of 4096 bytes.
+/// The longest head, in bytes: 64 MiB. The largest head in practice is that of a list of 10,000
+/// keys of 4096 bytes each.
 const HEAD_BYTES_MAX: usize = 64 << 20;
 
 const FORMAT: Configuration<LittleEndian, Fixint, Limit<HEAD_BYTES_MAX>> =
@@ -39,7 +40,8 @@ const FORMAT: Configuration<LittleEndian, Fixint, Limit<HEAD_BYTES_MAX>> =
 pub struct Parts {
     /// The version and the head.
     pub head: Bytes,
-    /// All values, one after the other. A single one shares its buffer with the encoded message.
+    /// All values, one after the other. If there is only one value, it is shared with the original
+    /// request or result, not copied.
     pub values: Bytes,
 }
 
@@ -175,8 +177,9 @@ fn decode<T: DeserializeOwned>(
     Ok(message)
 }
 
-/// The decoder allocates memory for a length before it looks for the bytes, up to a limit that must
-/// be a constant. Short messages get a lower limit, so that a wrong length takes little memory.
+/// bincode allocates as much memory as a length field claims before it checks that the bytes exist,
+/// up to a limit that must be a constant. Short messages get a lower limit, so that a corrupt
+/// length wastes little memory.
 fn decode_head<T: DeserializeOwned>(head: &[u8]) -> Result<(T, usize), DecodeError> {
     const SHORT: usize = 1 << 20;
     match head.len() <= SHORT {
@@ -189,7 +192,8 @@ fn malformed(what: &str, why: impl std::fmt::Display) -> Malformed {
     Malformed::new(format!("invalid {what}: {why}"))
 }
 
-/// [`carp::Moved`] is encoded as the JSON that clients get: reading that JSON checks its rules.
+/// [`carp::Moved`] is encoded as the JSON that clients get: parsing that JSON also validates the
+/// value.
 pub(crate) mod moved_as_json {
     use carp::Moved;
     use serde::de::Error;

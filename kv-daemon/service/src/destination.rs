@@ -25,27 +25,27 @@ pub(crate) enum Destination {
     },
     /// This cluster is taking over the key, and no cluster is known to serve it in the meantime.
     Importing,
-    /// No cluster can serve it, for this reason.
+    /// No cluster can serve the request, for this reason.
     Nowhere(Reason),
 }
 
 /// Decides where to serve a request. `client_epoch` is the epoch of the client's own shard map, if
-/// it keeps one and sent the request to this node itself. A client whose map is newer than ours is
-/// not corrected; its request is forwarded.
+/// the client keeps a map and sent the request directly to this node. A client whose map is newer
+/// than ours is not redirected; its request is forwarded.
 pub(crate) fn destination(
     ownership: &Ownership,
     request: &Request,
     client_epoch: Option<u64>,
 ) -> Destination {
-    let of_transaction;
+    let transaction_key;
     let key = match request {
         Request::Transaction { command, .. } => {
             match key_of_transaction(ownership, command) {
-                Ok(Some(key)) => of_transaction = key,
+                Ok(Some(key)) => transaction_key = key,
                 Ok(None) => return Destination::ThisCluster,
                 Err(reason) => return Destination::Nowhere(reason),
             }
-            &of_transaction
+            &transaction_key
         }
         _ => match request.key() {
             Some(key) => key,

@@ -50,13 +50,13 @@ pub fn put_request(
 /// A request that a peer has forwarded to this node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ForwardedRequest {
-    /// Its cluster, sender and receiver.
+    /// The cluster, sender and receiver of the request.
     pub link: PeerLink,
     /// The answer has the same id.
     pub id: u64,
-    /// The time until its deadline.
+    /// The time until the request's deadline.
     pub time_left: Duration,
-    /// How often it was forwarded, this time included.
+    /// How many times the request has been forwarded, including this time.
     pub hops: u8,
     /// Encoded by [`crate::codec`].
     pub request: Bytes,
@@ -106,8 +106,8 @@ fn put_frame(chunk: &mut BytesMut, head: &[u8], encoded: &Parts) {
     chunk.put_slice(&encoded.values);
 }
 
-/// Takes one frame from the front of the buffer and returns it without `len` and `crc`. `None`: it
-/// has not arrived completely.
+/// Takes one frame from the front of the buffer and returns it without `len` and `crc`. Returns
+/// `None` if the frame is still incomplete.
 pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     if buffer.len() < PREFIX_BYTES {
         return Ok(None);
@@ -182,6 +182,6 @@ mod tests {
             assert_eq!(taken, Ok(None), "cut at {at}");
         }
         take_frame(&mut BytesMut::from(&[0xff; 8][..])).expect_err("no frame is that large");
-        read_request(Bytes::from_static(b"short")).expect_err("it has no head");
+        read_request(Bytes::from_static(b"short")).expect_err("the frame is shorter than a head");
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct KeyRange {
     /// The first key that can be in the range.
     pub start: Bytes,
-    /// The first key after the range; empty if it reaches to the last key.
+    /// The first key after the range. Empty means no upper bound.
     pub end: Bytes,
 }
 
@@ -33,7 +33,7 @@ impl KeyRange {
         KeyRange { start: Bytes::copy_from_slice(key), end: end.into() }
     }
 
-    /// The key of a range that can contain only one.
+    /// The only key that the range can contain; `None` if it is not a single-key range.
     pub fn single_key(&self) -> Option<&Bytes> {
         (self.end.strip_suffix(b"\0") == Some(&self.start[..])).then_some(&self.start)
     }
@@ -74,10 +74,11 @@ impl KeyRange {
         if !ends_after_prefix {
             return &start[..common];
         }
-        let counted = if end.is_empty() { 0 } else { common + 1 };
-        // No byte is above 0xff, so all keys share those that follow in `start`.
-        let highest = start[counted..].iter().take_while(|byte| **byte == 0xff).count();
-        &start[..counted + highest]
+        let prefix_len = if end.is_empty() { 0 } else { common + 1 };
+        // If `start` continues with 0xff bytes, all keys of the range share those bytes too,
+        // because no byte is larger.
+        let highest = start[prefix_len..].iter().take_while(|byte| **byte == 0xff).count();
+        &start[..prefix_len + highest]
     }
 }
 

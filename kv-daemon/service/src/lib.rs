@@ -10,9 +10,9 @@
 //! - Several clusters can share a shard map. The store then knows which keys this cluster owns
 //!   ([`store::ownership`]), and `destination` finds the owner of every other key.
 //! - The store remembers its last changes, and a [`watch::Watch`] follows them.
-//! - [`upkeep`] proposes what is due without a request, such as the end of a lease.
+//! - [`upkeep`] proposes maintenance commands, such as ending expired leases.
 //! - A full store refuses writes that need more memory ([`quota`]).
-//! - [`backup`] defines the format of a store in a file.
+//! - [`backup`] defines the file format of backups.
 //!
 //! The simulator runs this crate just as the server does. To stay deterministic, it uses no
 //! sockets, clocks, threads or hashed maps; the time is passed in as [`raft_core::types::Time`].

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::request::KEY_BYTES_MAX;
 
-/// A request has at most this many parameters. Looking for one that is given twice takes time that
-/// grows with the square of their number.
+/// A request has at most this many parameters. The limit bounds the check for duplicates, which
+/// takes quadratic time.
 const PARAMS_MAX: usize = 64;
 
 /// Why a path has no valid key.
@@ -36,8 +36,8 @@ pub fn key(raw: &str) -> Result<Bytes, KeyFault> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadParam(pub String);
 
-/// The parameters of a query. Each handler takes those it knows; [`Params::finish`] refuses the
-/// rest by name, so that a misspelt condition is never ignored.
+/// The parameters of a query. Each handler takes the parameters it knows; [`Params::finish`]
+/// returns an error that names a leftover parameter, so that a misspelt condition is never ignored.
 #[derive(Debug, Default)]
 pub struct Params<'a> {
     left: Vec<Param<'a>>,
@@ -47,7 +47,7 @@ pub struct Params<'a> {
 type Param<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 impl<'a> Params<'a> {
-    /// Splits and decodes a query, as forms do: `+` is a space, `%2B` is a plus.
+    /// Splits and decodes a query, as for HTML forms: `+` is a space, `%2B` is a plus.
     pub fn parse(query: &'a str) -> Result<Params<'a>, BadParam> {
         let mut left: Vec<Param<'a>> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -102,7 +102,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// The number of a parameter, if it is there.
+    /// The value of a parameter as a whole number, if the parameter is present.
     pub fn take_number(&mut self, name: &str) -> Result<Option<u64>, BadParam> {
         let Some(text) = self.take_text(name)? else { return Ok(None) };
         match text.parse::<u64>() {

@@ -1,8 +1,8 @@
 //! How much memory the store takes, and which writes need more of it.
 //!
-//! The store itself does not check the quota: nodes with different quotas would get different
-//! stores. Instead, the leader refuses writes before it proposes them. It never refuses a delete,
-//! or a value that is not larger than the one it replaces.
+//! The store itself does not check the quota: nodes with different quotas would end up with
+//! different data. Instead, the leader refuses writes before it proposes them. The leader never
+//! refuses a delete, or a value that is not larger than the one it replaces.
 
 use std::collections::BTreeSet;
 
@@ -13,17 +13,17 @@ use crate::store::Store;
 use crate::store::command::{Command, Keys, Operation};
 use crate::store::shared::SharedStore;
 
-/// What a key or a lease takes besides the bytes of the key and its value.
+/// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 const KEY_OVERHEAD: u64 = 200;
 
 impl Store {
-    /// About how much memory all keys, values and leases take, in bytes. The history and the kept
-    /// answers have limits of their own.
+    /// About how much memory all keys, values and leases take, in bytes. The history and the
+    /// answers kept for retries have limits of their own.
     pub fn used_bytes(&self) -> u64 {
         self.bytes() + KEY_OVERHEAD * (self.key_count() + self.lease_count())
     }
 
-    /// What a key takes; 0 if it does not exist.
+    /// The memory that a key and its value take; 0 if the key does not exist.
     fn bytes_of(&self, key: &[u8]) -> u64 {
         let stored = self.map.get(key);
         stored.map_or(0, |stored| KEY_OVERHEAD + (key.len() + stored.value.len()) as u64)
@@ -33,7 +33,7 @@ impl Store {
     /// counted.
     fn grows_by(&self, operations: &[Operation]) -> bool {
         let (mut added, mut freed) = (0, 0);
-        // A key may be deleted several times.
+        // Count the freed bytes of a key only once, even if several operations touch the key.
         let mut seen = BTreeSet::new();
         let mut free = |key: &Bytes| if seen.insert(key.clone()) { self.bytes_of(key) } else { 0 };
         for operation in operations {
@@ -66,7 +66,7 @@ pub fn written_bytes(request: &Request) -> u64 {
 
 /// Whether a write needs more memory than before. A store that has reached its quota refuses it.
 pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
-    // A repeated write only gets the answer to the first one.
+    // A retry of an applied write only gets the stored answer, so it needs no memory.
     if request.retry_key().is_some_and(|key| store.with(|store| store.answers.contains(key))) {
         return false;
     }

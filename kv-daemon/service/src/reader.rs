@@ -29,7 +29,7 @@ pub(crate) struct Reader<'a> {
     at: usize,
     /// Where the field that was read last begins.
     field_at: usize,
-    /// What the buffer contains, for error messages, as in `command`.
+    /// What the buffer contains, for error messages; for example "command".
     what: &'static str,
 }
 

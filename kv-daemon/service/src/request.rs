@@ -64,7 +64,7 @@ pub enum Request {
     Transaction {
         /// The encoded [`Command`](crate::store::command::Command).
         command: Bytes,
-        /// Whether it reads only. Then it needs no entry in the log.
+        /// Whether the transaction only reads. A read-only transaction needs no log entry.
         only_reads: bool,
         /// See [`Condition::retry_key`].
         retry_key: Option<Bytes>,
@@ -73,7 +73,8 @@ pub enum Request {
     Lease {
         /// What to do.
         action: LeaseAction,
-        /// A key of the cluster that has the lease, if several clusters share a shard map.
+        /// Routes the request if several clusters share a shard map: any key that belongs to the
+        /// cluster that holds the lease.
         key: Option<Bytes>,
         /// See [`Condition::retry_key`].
         retry_key: Option<Bytes>,
@@ -94,8 +95,8 @@ pub enum Request {
         /// The `carp::ShardMap` as JSON, at most [`JSON_BYTES_MAX`] bytes.
         text: Bytes,
     },
-    /// Forgets older changes. If there are very many, only the oldest of them are forgotten, and
-    /// the request has to be repeated.
+    /// Discards the history before a revision. If there are very many changes to discard, only the
+    /// oldest are discarded, and the request has to be repeated.
     Compact {
         /// The oldest revision to keep.
         revision: u64,
@@ -107,24 +108,24 @@ pub enum Request {
 pub enum LeaseAction {
     /// Creates a lease.
     Grant {
-        /// Its id; 0: the store chooses one.
+        /// The id of the lease; 0 lets the store choose an id.
         id: u64,
-        /// How long it lives after it was renewed, within [`TTL_MS`].
+        /// The time to live, counted from the last renewal; within [`TTL_MS`].
         ttl_ms: u64,
     },
     /// Ends a lease and deletes its keys.
     Revoke {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
-    /// Gives a lease its full time again.
+    /// Resets a lease's remaining time to its full time to live.
     Renew {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// Shows a lease, with the time that it has left.
     Show {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// Lists the ids of leases, at most 10,000.
@@ -137,15 +138,15 @@ pub enum LeaseAction {
 /// What is known about a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseInfo {
-    /// Its id.
+    /// The id of the lease.
     pub id: u64,
-    /// How long it lives after it was renewed.
+    /// The lease's time to live, counted from the last renewal.
     pub ttl_ms: u64,
-    /// How long it still lives. Only the leader knows this.
+    /// The time until the lease expires. Only the leader knows this.
     pub left_ms: Option<u64>,
-    /// Its first keys, in order, at most 1000.
+    /// The keys attached to the lease, in order; at most the first 1000.
     pub keys: Vec<Bytes>,
-    /// The number of its keys.
+    /// The total number of keys attached to the lease.
     pub key_count: u64,
 }
 
@@ -155,12 +156,12 @@ pub enum Expiry {
     /// Until it is deleted.
     #[default]
     Never,
-    /// It is deleted if it is not written again in this time.
+    /// The key is deleted unless it is written again within this time.
     After {
         /// Within [`TTL_MS`].
         ttl_ms: u64,
     },
-    /// It is deleted when this lease ends.
+    /// The key is deleted when this lease ends.
     WithLease {
         /// The id of the lease.
         id: u64,
@@ -170,7 +171,8 @@ pub enum Expiry {
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadLevel {
-    /// The read sees every write that was acknowledged before the read began (thesis 6.4).
+    /// The read sees every write that was acknowledged before the read began (Ongaro's Raft thesis,
+    /// section 6.4).
     #[default]
     Linearizable,
     /// The read sees the state of this node, which may lag behind the leader's. With `max_stale` it
@@ -240,7 +242,7 @@ pub struct Record {
     pub mod_revision: u64,
     /// The number of writes since the key was created; 1 after the first.
     pub version: u64,
-    /// The id of its lease; 0 if it has none, or only a time to live of its own.
+    /// The id of the key's lease; 0 if the key has no lease, or only its own time to live.
     pub lease: u64,
 }
 
@@ -249,14 +251,14 @@ pub struct Record {
 pub struct EventId {
     /// The store's revision after the change.
     pub revision: u64,
-    /// Its place among the changes of one transaction, from 0.
+    /// The index of this change among the changes of one transaction, from 0.
     pub number: u32,
 }
 
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Its position.
+    /// The position of the change in the history.
     pub id: EventId,
     /// The key.
     pub key: Bytes,
@@ -266,7 +268,7 @@ pub struct Event {
     pub previous: Option<Record>,
 }
 
-/// `7.0`
+/// Formats the id as `REVISION.NUMBER`, such as `7.0`.
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.revision, self.number)
@@ -289,14 +291,14 @@ impl FromStr for EventId {
 /// produced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// To [`Request::Get`].
+    /// The answer to [`Request::Get`].
     Got {
         /// `None` if the key does not exist.
         record: Option<Record>,
         /// The store's revision.
         revision: u64,
     },
-    /// To [`Request::Put`]. The key's `mod_revision` is `revision`.
+    /// The answer to [`Request::Put`]. The key's `mod_revision` is `revision`.
     Put {
         /// The store's revision after the write.
         revision: u64,
@@ -305,7 +307,7 @@ pub enum Answer {
         /// The number of writes since the key was created.
         version: u64,
     },
-    /// To [`Request::Delete`].
+    /// The answer to [`Request::Delete`].
     Deleted {
         /// The number of deleted keys: 0 or 1.
         deleted: u64,
@@ -319,36 +321,36 @@ pub enum Answer {
         /// The store's revision.
         revision: u64,
     },
-    /// To [`Request::Transaction`].
+    /// The answer to [`Request::Transaction`].
     Transaction(TransactionResult),
-    /// To [`LeaseAction::Grant`].
+    /// The answer to [`LeaseAction::Grant`].
     LeaseGranted {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
-        /// How long it lives after it was renewed.
+        /// The lease's time to live, counted from the last renewal.
         ttl_ms: u64,
     },
-    /// To [`LeaseAction::Revoke`].
+    /// The answer to [`LeaseAction::Revoke`].
     LeaseRevoked {
         /// The number of deleted keys.
         deleted: u64,
         /// The store's revision.
         revision: u64,
     },
-    /// To [`LeaseAction::Renew`] and [`LeaseAction::Show`].
+    /// The answer to [`LeaseAction::Renew`] and [`LeaseAction::Show`].
     Lease(LeaseInfo),
-    /// To [`LeaseAction::List`].
+    /// The answer to [`LeaseAction::List`].
     Leases(Vec<u64>),
-    /// To [`Request::List`].
+    /// The answer to [`Request::List`].
     Listed(Listed),
-    /// To [`Request::SetMap`].
+    /// The answer to [`Request::SetMap`].
     MapSet {
         /// The epoch of the current map.
         epoch: u64,
         /// Whether this request replaced the map; `false` if the cluster already had it.
         changed: bool,
     },
-    /// To [`Request::Compact`].
+    /// The answer to [`Request::Compact`].
     Compacted {
         /// The oldest revision that can be read now.
         oldest: u64,
@@ -378,7 +380,7 @@ pub enum OperationResult {
     },
     /// Keys were deleted.
     Deleted {
-        /// Their number.
+        /// The number of deleted keys.
         deleted: u64,
     },
     /// A key was read. `None` if it does not exist.
@@ -390,12 +392,12 @@ pub enum OperationResult {
         /// Whether the key exists.
         found: bool,
     },
-    /// A transaction inside this one. Its results follow in the same list: if lists were nested,
-    /// invalid bytes from another node could nest them so deeply that the stack overflows.
+    /// A nested transaction. Its results follow in the same flat list: with nested lists, invalid
+    /// bytes from another node could nest so deeply that decoding overflows the stack.
     Transaction {
         /// Whether all its compares held.
         succeeded: bool,
-        /// How many of the next results are its own, including those of transactions inside it.
+        /// How many of the following results belong to the nested transaction, at any depth.
         results: u32,
     },
 }
@@ -479,17 +481,17 @@ pub enum Reason {
     },
     /// There is no such lease, or it has just ended.
     NoLease {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// There is a lease with this id already.
     LeaseExists {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// Another write was carried out with the same retry key.
     RetryKeyReused,
-    /// Too many answers are kept for retries.
+    /// The store has no room to keep the answer to another write with a retry key.
     TooManyAnswers,
     /// The request was forwarded too many times, because nodes disagreed about who leads, or
     /// clusters about who owns the key.
@@ -529,8 +531,8 @@ pub enum Reason {
         /// The epoch of the newer map.
         epoch: u64,
     },
-    /// A member of the shard map has no shard map itself, so it may hold keys that belong to other
-    /// clusters.
+    /// A cluster that is listed in the shard map has no shard map itself, so it may hold keys that
+    /// belong to other clusters.
     MapMissing {
         /// The name of that cluster.
         cluster: MemberId,
@@ -584,7 +586,8 @@ impl Request {
         )
     }
 
-    /// Whether only the leader can answer it, although it changes nothing in the store.
+    /// Whether only the leader can answer the request, although the request changes nothing in the
+    /// store.
     pub(crate) fn needs_leader(&self) -> bool {
         matches!(
             self,
@@ -592,7 +595,7 @@ impl Request {
         )
     }
 
-    /// The same write with another retry key. Other requests stay as they are.
+    /// Sets the retry key of a write. Other requests stay as they are.
     #[must_use]
     pub fn with_retry_key(mut self, key: Option<Bytes>) -> Request {
         match &mut self {

@@ -1,5 +1,5 @@
-//! Parses sizes and durations as people write them: `64MiB`, `75ms`. Flags and query parameters use
-//! this. A number without a unit is accepted as a size in bytes, but not as a duration.
+//! Parses sizes and durations as people write them in flags and query parameters: `64MiB`, `75ms`.
+//! A number without a unit is accepted as a size in bytes, but not as a duration.
 
 use std::time::Duration;
 

@@ -1,19 +1,19 @@
-//! What the leader proposes without a request, because a time has passed or the history is too
-//! large.
+//! Maintenance commands that the leader proposes on its own: ending expired leases, compacting the
+//! history, and forgetting the answers saved for retried writes.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
-//! due, and proposes a command that names exactly which leases to end, or what to forget. The times
-//! are only in its memory (`LeaderMemory`). A new leader does not know them and begins to count
-//! anew, so leases and answers may live longer than asked, but never shorter.
+//! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
+//! times exist only in the leader's memory (`LeaderMemory`). A new leader restarts all timers, so
+//! leases and answers may live longer than requested, but never shorter.
 //!
 //! Several nodes may believe that they lead. A renewed lease still does not end early:
 //!
-//! - A leader renews a lease only after a quorum has confirmed its leadership, so a later leader
-//!   begins to count after that.
-//! - A leader does not renew a lease whose end it has proposed. The ends that earlier leaders have
-//!   proposed are in the log before its own first entry, or lost.
-//! - An end is ignored unless its entry has the term in which it was due: the leader may have lost
-//!   and regained its leadership in between.
+//! - A leader renews a lease only after a quorum has confirmed its leadership, so any later leader
+//!   starts its timer after the renewal.
+//! - A leader does not renew a lease for which it has proposed an `End` command. The `End` commands
+//!   of earlier leaders either precede this leader's first log entry or are lost.
+//! - An `End` command is ignored unless its log entry has the term in which the lease expired: the
+//!   leader may have lost and regained its leadership in between.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,26 +32,27 @@ use crate::store::shared::SharedStore;
 pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// How many changes a compaction forgets at most, unless a single transaction has more: about a
-/// millisecond of work. The next step compacts further.
+/// millisecond of work. The next call of `Upkeep::due` compacts further.
 const CHANGES_PER_COMPACTION: usize = 10_000;
 
 /// How many leases end with one command at most.
 const LEASES_PER_END: usize = 5000;
 
-/// A command ends no further lease once those before it have this many keys.
+/// No more leases are added to an `End` command once its leases have this many keys in total.
 const KEYS_PER_END: u64 = 20_000;
 
-/// How many leases a new leader notes in one step: about 20 ms of work. The time of the others
-/// begins with a later step.
+/// How many lease timers one call of `Upkeep::due` starts at most: about 20 ms of work. A new
+/// leader with more leases starts the remaining timers in later calls.
 const LEASES_PER_STEP: usize = 50_000;
 
-/// An end that is not applied after this time is proposed again.
+/// An `End` command that has not been applied after this time is proposed again.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many times the applied index is noted during [`Upkeep::answers_kept_for`].
-const NOTES_MAX: u32 = 10;
+/// How many times the applied index is sampled during [`Upkeep::answers_kept_for`].
+const SAMPLES_PER_PERIOD: u32 = 10;
 
-/// Decides what is due. Every node has one, because any node may become the leader.
+/// Decides which maintenance commands are due. Every node has an `Upkeep`, because any node may
+/// become the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upkeep {
     /// About how much memory the history may take, in bytes. With a larger history, clients can
@@ -61,26 +62,27 @@ pub struct Upkeep {
     pub answers_kept_for: Duration,
 }
 
-/// What a leader remembers. It is not replicated.
+/// The leader's timers for leases and saved answers. They are not replicated.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderMemory {
-    /// The term to which everything else belongs.
+    /// The term in which the other fields were filled.
     term: Term,
-    /// The number of the newest lease that is known here.
-    seen: u64,
+    /// The number of the newest lease whose timer `ended_leases` has started. The store numbers
+    /// leases in order of creation; a number is not the id that clients see.
+    last_timed_lease: u64,
     /// When each lease ends, by its number.
     ends: BTreeMap<u64, Time>,
-    /// The same in the order of time.
+    /// The entries of `ends`, ordered by time.
     by_time: BTreeSet<(Time, u64)>,
     /// The leases whose end was proposed, and when.
     proposed: BTreeMap<u64, Time>,
-    /// The last applied entry at several times, oldest first.
+    /// Samples of the applied index, each with the time it was taken, oldest first.
     applied: VecDeque<(Time, Index)>,
 }
 
 impl Upkeep {
-    /// The commands to propose now. Call it regularly, but only on a leader that has committed an
-    /// entry of its `term`. `applied` is the last applied entry.
+    /// The commands to propose now. Call this regularly, but only on a leader that has committed an
+    /// entry in `term`. `applied` is the index of the last applied entry.
     pub fn due(
         &self,
         store: &SharedStore,
@@ -92,14 +94,14 @@ impl Upkeep {
         let mut memory = store.leader_memory();
         memory.begin_term(term);
         let view = store.view();
-        // The clock is read after the store, so the time of a lease begins after it was granted.
+        // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
         let (ended, oldest_answer) = (memory.ended_leases(&view, now), view.answers.oldest());
         let mut due = Vec::from_iter(compact_to.map(encode_compact));
         if !ended.is_empty() {
             due.push(LeaseCommand::End { term, numbers: ended }.encode());
         }
-        let forget_below = memory.note_applied(now, applied, self.answers_kept_for);
+        let forget_below = memory.sample_applied(now, applied, self.answers_kept_for);
         let is_due = |below: &Index| oldest_answer.is_some_and(|oldest| oldest < *below);
         due.extend(forget_below.filter(is_due).map(encode_forget));
         due
@@ -107,7 +109,7 @@ impl Upkeep {
 }
 
 impl LeaderMemory {
-    /// Forgets what belongs to an earlier term.
+    /// Resets all state if `term` is a new term.
     pub fn begin_term(&mut self, term: Term) {
         if self.term < term {
             *self = LeaderMemory { term, ..LeaderMemory::default() };
@@ -116,11 +118,12 @@ impl LeaderMemory {
 
     /// The leases that have to end now.
     fn ended_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
-        for (number, lease) in store.leases.after(self.seen).take(LEASES_PER_STEP) {
-            self.seen = *number;
+        for (number, lease) in store.leases.after(self.last_timed_lease).take(LEASES_PER_STEP) {
+            self.last_timed_lease = *number;
             self.set_end(*number, now + Duration::from_millis(lease.ttl_ms));
         }
-        // The lease of a single key vanishes when the key is written again.
+        // A key with its own TTL gets a new lease on each write, and the old lease vanishes. Drop
+        // the timers of vanished leases once they pile up.
         if 2 * store.leases.len() + LEASES_PER_STEP < self.ends.len() {
             self.ends.retain(|number, _| store.leases.get(*number).is_some());
             self.by_time.retain(|(_, number)| store.leases.get(*number).is_some());
@@ -152,8 +155,8 @@ impl LeaderMemory {
         ended
     }
 
-    /// Sets when a lease ends, but never earlier than before: if a thread was paused after it had
-    /// read the clock, its `end` is too early.
+    /// Sets when a lease ends, but never moves the end to an earlier time: a thread that was paused
+    /// after reading the clock passes an `end` that is too early.
     fn set_end(&mut self, number: u64, end: Time) {
         let end = self.ends.get(&number).map_or(end, |before| end.max(*before));
         if let Some(before) = self.ends.insert(number, end) {
@@ -162,11 +165,11 @@ impl LeaderMemory {
         self.by_time.insert((end, number));
     }
 
-    /// Notes the applied index from time to time. Returns the one of `kept_for` ago, if it was
-    /// noted.
-    fn note_applied(&mut self, now: Time, applied: Index, kept_for: Duration) -> Option<Index> {
+    /// Samples the applied index from time to time. Removes the samples that are at least
+    /// `kept_for` old, and returns the newest of those.
+    fn sample_applied(&mut self, now: Time, applied: Index, kept_for: Duration) -> Option<Index> {
         let last = self.applied.back().map(|(noted, _)| *noted);
-        if last.is_none_or(|last| last + kept_for / NOTES_MAX <= now) {
+        if last.is_none_or(|last| last + kept_for / SAMPLES_PER_PERIOD <= now) {
             self.applied.push_back((now, applied));
         }
         let is_old = |(noted, _): &(Time, Index)| *noted + kept_for <= now;
@@ -174,8 +177,8 @@ impl LeaderMemory {
         self.applied.drain(..old).next_back().map(|(_, index)| index)
     }
 
-    /// Says how long a lease still lives, and renews it first if `renew`. `None` if it does not
-    /// exist, or if its end was proposed.
+    /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
+    /// lease does not exist, or if its end was proposed.
     pub fn lease(&mut self, store: &Store, id: u64, now: Time, renew: bool) -> Option<LeaseInfo> {
         let info = store.lease(id)?;
         let number = store.leases.number_of(id)?;
@@ -198,7 +201,7 @@ mod tests {
     use crate::request::Expiry;
     use crate::store::command::{Command, Operation};
 
-    /// Each time, the key gets another lease.
+    /// Each write gives the key a new lease. The timers of the old leases must not pile up.
     #[test]
     fn a_key_that_is_written_many_times_takes_no_more_memory() {
         let (mut store, mut memory) = (Store::default(), LeaderMemory::default());

@@ -1,20 +1,20 @@
 //! A watch: a client that follows the changes of some keys.
 //!
 //! A watch is a position in the history of the store and not a queue, so a slow client takes no
-//! more memory than a fast one. It gets every event as long as the history reaches back to its
-//! position, and an error after that; events are never skipped silently. The position means the
-//! same on every node, so a client can continue on another one.
+//! more memory than a fast one. The client gets every event as long as the history reaches back to
+//! that position, and an error after that; events are never skipped silently. The position means
+//! the same on every node, so a client can continue on another node.
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
 
-/// How many changes a watch looks at in one step, while it blocks writes: about 20 us.
+/// How many changes one `Watch::read` looks at. This takes about 20 us, during which writes wait.
 const VISITED_MAX: usize = 1000;
 
-/// The size of the new values that a step returns, unless a single one is larger. The values before
-/// the changes do not count.
+/// The maximum total size of the new values that one read returns, unless a single value is larger.
+/// The previous values of the keys do not count.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// The position of a client in the changes of a range of keys.
@@ -25,7 +25,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// A watch that begins with the event that has this id, or the first one after it.
+    /// A watch that begins with the event `next`, or with the first event after that id.
     pub fn from(range: KeyRange, next: EventId) -> Watch {
         Watch { range, next }
     }
@@ -35,13 +35,13 @@ impl Watch {
         &self.range
     }
 
-    /// The next event has this id or a later one. All events before it were returned.
+    /// The next event has this id or a later one. All earlier events have been returned.
     pub fn next(&self) -> EventId {
         self.next
     }
 
-    /// Moves on to this id, but never back. The caller knows that no change before it is in the
-    /// range.
+    /// Advances the watch to `next`; never moves it back. The caller must know that no skipped
+    /// change is in the watched range.
     pub fn skip_to(&mut self, next: EventId) {
         self.next = self.next.max(next);
     }
@@ -57,7 +57,7 @@ impl Watch {
         store.with(|store| self.read_view(store))
     }
 
-    /// Like [`read`](Watch::read), from a view of the store.
+    /// Like [`read`](Watch::read), but reads from a view (a clone) of the store.
     pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Compacted> {
         let (events, next) = store.changes(&self.range, self.next, VISITED_MAX, EVENT_BYTES_MAX)?;
         self.next = next;

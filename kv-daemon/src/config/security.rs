@@ -13,7 +13,7 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
 
-    /// Its private key
+    /// The private key of --tls-cert
     #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
 
@@ -25,7 +25,7 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_PEER_CERT", value_name = "FILE", requires_all = ["peer_key", "peer_ca"])]
     pub peer_cert: Option<PathBuf>,
 
-    /// Its private key
+    /// The private key of --peer-cert
     #[arg(long, env = "KV_PEER_KEY", value_name = "FILE", requires = "peer_cert")]
     pub peer_key: Option<PathBuf>,
 
@@ -37,8 +37,8 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_AUTH_FILE", value_name = "FILE")]
     pub auth_file: Option<PathBuf>,
 
-    /// Encrypt the data directory with the content of this file: at least 32 random bytes, which cannot
-    /// be changed later
+    /// Encrypt the data directory with the content of this file: at least 32 random bytes, which
+    /// cannot be changed later
     #[arg(long, env = "KV_ENCRYPTION_KEY_FILE", value_name = "FILE")]
     pub encryption_key_file: Option<PathBuf>,
 
@@ -50,7 +50,8 @@ pub struct SecurityFlags {
 /// The checked settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityConfig {
-    /// The certificate for clients, and the authorities of their own certificates if they need one.
+    /// The certificate that this node shows to clients, and the CA file that verifies client
+    /// certificates, if clients must present one.
     pub clients: Option<(CertificateFiles, Option<PathBuf>)>,
     /// The certificates between nodes.
     pub nodes: Option<PeerCertificates>,
@@ -64,12 +65,12 @@ pub struct SecurityConfig {
     pub is_local: bool,
 }
 
-/// What a node needs to prove to others that it belongs to them.
+/// The certificates with which the nodes of a cluster authenticate each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerCertificates {
     /// The certificate of this node.
     pub own: CertificateFiles,
-    /// The authorities of all nodes.
+    /// The CA file that verifies the certificates of all nodes.
     pub authorities: PathBuf,
 }
 
@@ -121,8 +122,8 @@ impl SecurityFlags {
 }
 
 impl SecurityConfig {
-    /// Whether everybody who can connect may act as a node. Never with tokens, because nodes need
-    /// none.
+    /// Whether everybody who can connect may act as a node. Never true if tokens are required:
+    /// nodes send no token, so a client could bypass the check by acting as a node.
     pub fn trusts_everybody(&self) -> bool {
         self.nodes.is_none() && self.tokens.is_none() && (self.insecure || self.is_local)
     }

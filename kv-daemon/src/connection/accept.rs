@@ -53,20 +53,22 @@ const ANOTHER_SITE: &str = "{\"type\":\"urn:kv:denied\",\
 \"status\":403,\"detail\":\"Send it from a program, without the header Origin.\",\
 \"outcome\":\"not_applied\"}\n";
 
-/// The number of connections that are reserved for other nodes, in case clients use all others.
+/// The number of connections that are reserved for other nodes, in case clients have reached the
+/// connection limit.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// How long to wait for the place of a reserved connection that was just closed.
+/// After closing a reserved connection to make room, how long to wait for its permit.
 const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request, which shows whether it comes
 /// from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much the kernel takes for a client that does not read. By default it takes 4 MiB, and copying
-/// that for many clients delays the answers of other nodes for longer than an election timeout.
+/// How many unsent bytes the kernel buffers for a client that does not read. The default is 4 MiB.
+/// Copying that much for many clients would keep the thread from reading the answers of other nodes
+/// for longer than an election timeout.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
-/// Answered on reserved connections too. Otherwise a supervisor would restart a node that has too
-/// many clients.
+/// These paths are served on reserved connections too. Otherwise a supervisor would restart a node
+/// that has too many clients.
 const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
 
 /// The path prefixes of frequent requests: those about a single key, and those that other clusters
@@ -87,7 +89,8 @@ impl<F> ResponseFilter for F where
 {
 }
 
-/// Who answers which requests. The path chooses the filter, so that a request passes only one.
+/// The request handlers. The path selects one warp filter, so a request is never tried against
+/// several.
 #[derive(Clone)]
 pub struct Handlers<F> {
     /// For [`PEER_PATH_PREFIX`].
@@ -100,7 +103,7 @@ pub struct Handlers<F> {
     pub grpc: ConnectionHandler,
 }
 
-/// An extension of a response that goes on until the client closes the connection.
+/// A response extension that marks the response as streaming until the client disconnects.
 #[derive(Clone, Copy, Debug)]
 pub struct EndlessResponse;
 
@@ -127,7 +130,8 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 }
 
 impl AcceptLoop {
-    /// Accepts connections on all `listeners`, and answers their requests on the threads of `workers`.
+    /// Accepts connections on all `listeners`, and answers their requests on the threads of
+    /// `workers`.
     pub fn start(
         listeners: Vec<TcpListener>,
         limits: HttpLimits,
@@ -428,7 +432,8 @@ async fn serve_http1(
 
     let mut connection = std::pin::pin!(connection);
 
-    // In a `FuturesUnordered` they are only polled when they are woken, and not for each request.
+    // The two futures that end the connection: shutdown and timeout. In a `FuturesUnordered` they
+    // are polled only when they are woken, not for each request.
     let stopped = async {
         let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
         None
@@ -460,8 +465,9 @@ fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
 }
 
-/// Whether a browser sends this write for a page of another site (cross-site request forgery).
-/// Before other writes than POST, browsers ask for permission, which is never given.
+/// Whether a browser sent this write on behalf of a page from another site (cross-site request
+/// forgery). Only POST is checked: other write methods need a CORS preflight, which this server
+/// never approves.
 fn is_from_another_site(request: &Request<Incoming>) -> bool {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
     request.method() == Method::POST
@@ -504,7 +510,7 @@ fn refusal_response<B>(
     response
 }
 
-/// A response body, with what has to be kept until it is sent.
+/// A response body, with the memory reservation and the guard that must live until it is sent.
 struct ResponseBody<B> {
     body: Either<B, Full<Bytes>>,
     memory: Option<ReservedMemory>,
@@ -541,7 +547,7 @@ where
         self.body.is_end_stream()
     }
 
-    /// hyper asks for the size before the first piece, to send the `content-length`.
+    /// hyper asks for the size before the first chunk, to send the `content-length`.
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
@@ -551,8 +557,8 @@ where
 mod tests {
     use super::*;
 
-    /// Long lists once blocked the thread that also reads the answers of followers, and the leader
-    /// lost its leadership.
+    /// Regression: long lists used to block the thread that also reads the answers of followers, so
+    /// the leader lost its leadership.
     #[test]
     fn only_single_keys_are_served_on_the_thread_of_the_connection() {
         let (plain, mut json) = (HeaderMap::new(), HeaderMap::new());

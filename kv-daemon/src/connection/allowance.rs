@@ -1,5 +1,5 @@
-//! What all calls of one connection may use together. With HTTP/2 a connection has many calls at a
-//! time, so a limit for each call would not be enough.
+//! Limits the memory and the slow work of all gRPC calls on one connection together. An HTTP/2
+//! connection carries many calls at a time, so a limit per call would not be enough.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,28 +7,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::Budget;
 
-/// Small reservations have a limit of their own, so that large messages do not keep out short calls, such as
-/// the renewal of a lease.
+/// Memory reservations up to this size count as small. They have a separate limit, so that large
+/// messages cannot starve short calls, such as the renewal of a lease.
 const SMALL_RESERVATION_BYTES_MAX: u64 = 16 << 10;
-/// The limits for all small reservations of a connection, and for all large ones. The last reservation may exceed
-/// its limit, so that the largest value can be read.
+/// The limits per connection: `[all small reservations, all large reservations]`. A reservation is
+/// granted while the total is below the limit, even if it then exceeds the limit, so that the
+/// largest value can be read.
 const BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
-/// How many calls of a connection do slow work at a time, such as reading a range. With more, other
-/// clients wait longer for their turn.
+/// How many calls of a connection do slow work at a time, such as reading a range. A larger value
+/// makes other clients wait longer.
 const SLOW_CALLS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub struct Allowance {
-    /// The memory of all connections, for small reservations and for large ones. A connection that uses
-    /// little needs none of it.
+    /// The memory budgets shared by all connections: `[small, large]`. A connection whose total is
+    /// at most `SMALL_BODY_BYTES` takes nothing from a budget.
     budgets: [Budget; 2],
-    /// The size of all small and of all large reservations, and their parts of `budgets`.
+    /// The bytes that this connection has reserved, and the permits that it holds from `budgets`.
+    /// Both are indexed `[small, large]`.
     used: Mutex<([u64; 2], [Option<OwnedSemaphorePermit>; 2])>,
     pub slow_calls: Semaphore,
 }
 
-/// Memory that is counted until this is dropped.
+/// Memory that counts against an `Allowance` until this value is dropped.
 #[derive(Debug)]
 pub struct Reservation {
     allowance: Arc<Allowance>,
@@ -44,7 +46,8 @@ impl Allowance {
         })
     }
 
-    /// Whether the memory that is left has to stay free for short calls and their responses.
+    /// Whether small reservations use over 15/16 of their limit. The rest must stay free for short
+    /// calls and their responses.
     pub fn is_almost_full(&self) -> bool {
         let ([small, _], _) = *self.used.lock().unwrap_or_else(PoisonError::into_inner);
         BYTES_MAX[0] / 16 * 15 < small
@@ -54,7 +57,7 @@ impl Allowance {
         Reservation { allowance: Arc::clone(self), bytes: 0 }
     }
 
-    /// `None` if this connection, or all together, have reached their limit.
+    /// Reserves memory. Returns `None` if this connection's limit or the shared budget is used up.
     pub fn reserve(self: &Arc<Allowance>, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.empty_reservation();
         reservation.resize(bytes).then_some(reservation)
@@ -69,7 +72,7 @@ impl Reservation {
         let ((totals, permits), bytes) = (&mut *used, bytes as u64);
         let class = |bytes| usize::from(SMALL_RESERVATION_BYTES_MAX < bytes);
         let (old, new, budgets) = (class(self.bytes), class(bytes), &self.allowance.budgets);
-        // As in `Budget::reserve`, what is larger than the budget takes all of it.
+        // As in `Budget::reserve`, a reservation larger than the budget takes the whole budget.
         let bytes = bytes.min(budgets[new].bytes_max);
         let mut after = *totals;
         after[old] -= self.bytes;
@@ -104,7 +107,7 @@ mod tests {
         assert!(a.reserve(1 << 20).is_none() && b.reserve(9 << 20).is_none());
         let mut rest = b.reserve(8 << 20).unwrap();
         let small: Vec<_> = std::iter::from_fn(|| c.reserve(8 << 10)).collect();
-        assert_eq!(small.len(), 128, "they have a budget of their own");
+        assert_eq!(small.len(), 128, "small reservations have a separate budget");
         drop(large);
         assert!(rest.resize(148 << 20));
     }

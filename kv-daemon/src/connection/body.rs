@@ -22,7 +22,7 @@ const UNIT_BYTES: u64 = 4 << 10;
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 /// After reading this many bytes, the thread first serves its other connections, which may include
-/// those to other nodes.
+/// connections to other nodes.
 const UNINTERRUPTED_BYTES_MAX: usize = 1 << 20;
 
 pub type BodyStream<'a> = dyn Stream<Item = Result<Bytes, warp::Error>> + Send + 'a;
@@ -72,8 +72,8 @@ impl Budget {
     }
 
     /// Reserves a share of the budget for a response of this size; `None` if the response is small.
-    /// A response larger than the budget takes all of it: its value may have been written when the
-    /// budget was larger.
+    /// A response larger than the budget takes the whole budget instead of failing, because the
+    /// value that it returns may have been stored when the budget was larger.
     pub fn reserve(&self, bytes: u64) -> Result<Option<ReservedMemory>, BodyFault> {
         let mut share = None;
         self.enlarge(&mut share, bytes.min(self.bytes_max))?;
@@ -118,7 +118,7 @@ impl Budget {
     }
 }
 
-/// The same bytes, which keep their `share` of a budget until they are sent or dropped.
+/// Wraps `bytes` so that `share`, a memory reservation, is held until they are sent or dropped.
 pub fn counted(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     struct Counted<S> {
         bytes: Bytes,
@@ -132,7 +132,7 @@ pub fn counted(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Counted { bytes, _share: share })
 }
 
-/// The bytes of a piece of a body, without copying them.
+/// Converts a chunk of a body to `Bytes` without copying.
 pub fn into_bytes(mut piece: impl Buf) -> Bytes {
     piece.copy_to_bytes(piece.remaining())
 }
@@ -165,7 +165,7 @@ pub async fn read(
         budget.enlarge(&mut share, whole.len() as u64)?;
         return Ok(Body { bytes: whole.clone(), took: Duration::ZERO, _share: share });
     }
-    // This is rare. It is boxed to keep the future of a request small.
+    // The slow path is rare, so it is boxed to keep the future of each request small.
     Box::pin(collect(stream, first, declared, bytes_max, timeout, budget)).await
 }
 
@@ -247,13 +247,13 @@ mod tests {
         assert_eq!(budget.enlarge(&mut b, 1 << 20), Ok(()));
     }
 
-    /// No machine has that much memory. A failed allocation would otherwise end the process.
+    /// A `content-length` too large to allocate must give an error instead of aborting the process.
     #[test]
     fn a_body_for_which_there_is_no_memory_is_refused() {
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, i64::MAX.into())]);
         let stream = std::pin::pin!(futures_util::stream::pending());
         let budget = Budget::new(u64::MAX);
         let body = read(stream, &headers, u64::MAX, Duration::ZERO, &budget).now_or_never();
-        assert_eq!(body.expect("it reads nothing").unwrap_err(), BodyFault::Busy);
+        assert_eq!(body.expect("no waiting for the body").unwrap_err(), BodyFault::Busy);
     }
 }

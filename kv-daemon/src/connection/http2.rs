@@ -1,5 +1,5 @@
-//! Serves a connection that uses HTTP/2. Each of its streams is a call of gRPC, and has a task of its
-//! own. warp is not used here, because its responses cannot end with trailers, which gRPC needs.
+//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call with its own task. warp
+//! is not used here, because its responses cannot end with trailers, which gRPC needs.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,19 +18,19 @@ use super::tls::Caller;
 use crate::config::HttpLimits;
 use kv_client::grpc::Unvectored;
 
-/// How many streams a client may have open. Its library lets further calls wait.
+/// How many streams a client may have open. The client's gRPC library queues further calls.
 const STREAMS_MAX: u32 = 1024;
 /// How many calls may be in progress. A call continues for a while after its stream was reset.
 const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
-/// How many bytes a client may send before they are read: on one stream, and on all together. Smaller
-/// windows make uploads over long distances slower.
+/// How many bytes a client may send before they are read: on one stream, and on all together.
+/// Smaller windows make uploads over long distances slower.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 /// The memory for small frames that are not read yet: enough to renew 16,000 leases at once.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
-/// The size of the headers of a call. This is the default of most servers of gRPC.
+/// The maximum size of the headers of a call. This is the default of most gRPC servers.
 const HEADERS_BYTES_MAX: u32 = 8 << 10;
-/// How many bytes of a stream wait for the socket before its task waits too.
+/// How many unsent bytes are buffered per stream before the sending task has to wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 
 /// Answers the streams of one connection.

@@ -6,11 +6,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::connection::accept::PEER_CONNECTIONS_MAX;
 
-/// For the log, snapshots and threads, and for the connections that this node opens to others.
+/// File descriptors set aside for the log, snapshots, threads and outgoing connections.
 const OWN_FILES: u64 = 128;
 const RESERVED_FILES: u64 = OWN_FILES + PEER_CONNECTIONS_MAX as u64 + IDLE_CONNECTIONS_MAX as u64;
-/// For this many clients, the node may have one request to another cluster in progress. Each such
-/// request needs a connection.
+/// The node allows one concurrent request to another cluster per this many client connections. Each
+/// such request needs a socket.
 pub const CLIENTS_PER_REMOTE_REQUEST: usize = 2;
 /// A node that cannot serve this many clients refuses to start.
 const CLIENTS_MIN: usize = 16;

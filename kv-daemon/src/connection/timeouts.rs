@@ -27,7 +27,7 @@ const DISCARDING: u8 = 3;
 /// A response is being sent that only ends when the client closes the connection.
 const ENDLESS: u8 = 4;
 
-/// How the preface of HTTP/2 begins. No method of HTTP/1.1 does.
+/// The first bytes of the HTTP/2 connection preface. No HTTP/1.1 method starts with them.
 const HTTP2_BEGIN: &[u8] = b"PRI";
 
 /// How long, and for how many bytes, a closing connection discards data. A response such as 413 can
@@ -36,7 +36,7 @@ const HTTP2_BEGIN: &[u8] = b"PRI";
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
-/// Stands for no time.
+/// The value of a timestamp that is not set.
 const NEVER: u64 = u64::MAX;
 
 /// What a connection is doing, and since when. Its socket, its service and its task share this.
@@ -44,8 +44,9 @@ const NEVER: u64 = u64::MAX;
 pub struct PhaseTimer {
     origin: Instant,
     phase: AtomicU8,
-    /// When the phase began, in milliseconds after `origin`. A request only sets it to [`NEVER`], and the
-    /// next check to its own time, so that requests need not read the clock.
+    /// When the phase began, in milliseconds after `origin`. To avoid reading the clock for each
+    /// request, a phase change stores `NEVER`, and the next call of `overdue` replaces that with
+    /// the current time.
     phase_since: AtomicU64,
     /// Since when the client has not read its response, in milliseconds after `origin`, or
     /// [`NEVER`].
@@ -93,8 +94,8 @@ impl PhaseTimer {
         self.phase.store(ENDLESS, Ordering::Relaxed);
     }
 
-    /// Called when hyper has taken the whole response, or has dropped it. What the socket has not
-    /// accepted yet is subject to `write_timeout`.
+    /// Called when hyper has taken the whole response, or has dropped it. Bytes that the socket has
+    /// not accepted yet are subject to `write_timeout`.
     pub fn response_sent(&self) {
         self.phase_since.store(NEVER, Ordering::Relaxed);
         self.phase.store(IDLE, Ordering::Relaxed);
@@ -150,7 +151,7 @@ impl PhaseTimer {
     }
 }
 
-/// When the timeouts are checked. A connection may exceed them by twice this interval.
+/// The interval at which timeouts are checked. A timeout may fire up to two intervals late.
 pub fn check_interval(limits: &HttpLimits) -> Interval {
     let shortest = limits.head_timeout.min(limits.idle_timeout).min(limits.write_timeout);
     interval((shortest / 4).max(Duration::from_millis(10)))
@@ -161,9 +162,10 @@ pub fn check_interval(limits: &HttpLimits) -> Interval {
 pub struct TimedStream {
     stream: Stream,
     timer: Arc<PhaseTimer>,
-    /// The first bytes of the connection, until they are read again.
+    /// The bytes that `is_http2` has consumed. The next read returns them again.
     first: Vec<u8>,
-    /// Set if the connection uses HTTP/2.
+    /// Set if the connection uses HTTP/2. Overwrites the `:authority` header, because gRPC clients
+    /// send values that the h2 crate rejects.
     http2: Option<AuthorityEraser>,
     discarded: usize,
 }
@@ -237,8 +239,8 @@ impl AsyncWrite for TimedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper does not read while it waits for more of a response, but it flushes. Without this, it would
-        // only notice at its next write that the client has left.
+        // While hyper waits for more response data, it flushes but does not read. So check here
+        // whether the client has disconnected; hyper would notice only at its next write.
         if self.timer.phase.load(Ordering::Relaxed) == ENDLESS
             && Pin::new(&mut self.stream).poll_read(cx, &mut ReadBuf::new(&mut [0])).is_ready()
         {

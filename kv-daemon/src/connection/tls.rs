@@ -1,8 +1,9 @@
 //! TLS for accepted connections, and the difference between clients and other nodes.
 //!
 //! Both use the same port. A caller that asks for the protocol [`BETWEEN_NODES`] (ALPN) is a node:
-//! it gets this node's certificate for nodes, and has to show one of the same authority. All others
-//! are clients and get the certificate for clients. If there is none, clients connect without TLS.
+//! it is shown this node's peer certificate, and must present a certificate signed by the peer CA.
+//! All other callers are clients and are shown `--tls-cert`. Without that flag, clients connect
+//! without TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,7 +28,8 @@ use kv_client::tls::{
 /// The ALPN protocol of connections between nodes.
 pub const BETWEEN_NODES: &[u8] = b"raft-kv";
 
-/// The title and the detail of the problem if a client sends a request that only nodes may send.
+/// The title and the detail of the error response when a client sends a request that only nodes may
+/// send.
 pub const ONLY_FOR_NODES: (&str, &str) = (
     "only nodes may send this request",
     "Nodes need a certificate: start all of them with --peer-cert, --peer-key and --peer-ca.",
@@ -36,12 +38,12 @@ pub const ONLY_FOR_NODES: (&str, &str) = (
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// How often a refused node is logged. It tries again many times a second.
+/// The minimum time between log lines about refused nodes, which retry many times a second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 const NEEDS_TLS: &str = "This port needs TLS: use an https:// URL.\n";
 
-/// Who may open a connection, and how.
+/// The TLS and authentication settings for accepted connections.
 pub struct ConnectionSecurity {
     clients: Option<FromFiles<ServerConfig>>,
     nodes: Option<FromFiles<ServerConfig>>,
@@ -55,9 +57,9 @@ pub struct ConnectionSecurity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub address: SocketAddr,
-    /// Whether it has shown the certificate of a node. Then it may do everything.
+    /// Whether the caller has presented a node certificate, which grants full access.
     pub is_node: bool,
-    /// Whether it may send requests that only nodes send.
+    /// Whether the caller may send node-to-node requests: it is a node, or everybody is trusted.
     pub may_act_as_node: bool,
     /// Whether clients need a token.
     pub needs_token: bool,
@@ -119,7 +121,8 @@ impl ConnectionSecurity {
             return match self.clients {
                 None => Ok((Stream::Plain(stream), caller)),
                 Some(_) => {
-                    // The client may not read it in time; that is no reason to wait longer.
+                    // Ignore a timeout: a client that is slow to read the explanation is not worth
+                    // waiting for.
                     let _ = timeout(Duration::from_secs(1), explain_tls(stream)).await;
                     Err(io::Error::other("it does not use TLS"))
                 }
@@ -171,7 +174,7 @@ async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// How this node connects to others; `None`: without TLS.
+/// The TLS settings for connecting to other nodes; `None` if nodes do not use TLS.
 pub fn peer_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, String> {
     let Some(PeerCertificates { own, authorities }) = &config.nodes else { return Ok(None) };
     let files = TlsFiles { authorities: Some(authorities.clone()), own: Some(own.clone()) };
@@ -186,7 +189,8 @@ pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
     }
 }
 
-/// Otherwise every client with a certificate could act as a node, and would need no token.
+/// Checks that clients and nodes have different CAs. With a shared CA, every client with a
+/// certificate could act as a node, and would need no token.
 fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
     let (Some((_, Some(clients))), Some(nodes)) = (&config.clients, &config.nodes) else {
         return Ok(());
@@ -229,7 +233,8 @@ fn server_config(
     let mut config = config.map_err(|error| format!("{}: {error}", own.certificate.display()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
     if protocol == HTTP {
-        // Clients of gRPC offer nothing else. Those that offer both get the first.
+        // gRPC clients offer only `h2`. Clients that offer both get HTTP/1.1, which is listed
+        // first.
         config.alpn_protocols.push(b"h2".to_vec());
     }
     Ok(config)

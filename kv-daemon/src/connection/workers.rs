@@ -31,8 +31,8 @@ pub struct Workers {
 #[derive(Debug)]
 struct Worker {
     thread: RuntimeThread,
-    /// Each connection on this thread holds a clone, so the reference count grows with their
-    /// number.
+    /// Each connection on this thread holds a clone, so the reference count tracks the number of
+    /// connections.
     connections: Arc<()>,
 }
 

@@ -1,4 +1,5 @@
-//! Who may ask what: the tokens of clients, their roles, and the keys that they may use.
+//! Authentication and authorization: the tokens of clients, their roles, and the keys that they may
+//! use.
 //!
 //! `--auth-file` has one JSON object per line: a name, a role, the SHA-256 of the token, and
 //! prefixes if the client may only use keys that begin with them. `kv token new` makes such lines.
@@ -53,7 +54,7 @@ pub struct Access {
     /// The SHA-256 of the token.
     digest: Vec<u8>,
     role: Role,
-    /// Only keys that begin with one of these; all if there are none.
+    /// The client may use only keys with one of these prefixes. An empty list allows all keys.
     prefixes: Vec<Bytes>,
 }
 
@@ -96,7 +97,7 @@ impl Tokens {
         self.0.get(&access.digest).is_some_and(|current| **current == *access)
     }
 
-    /// Finds the client that sends a request, by the header with its [`Credentials`].
+    /// Identifies the client from the header that carries its `Credentials`.
     pub fn authenticate(&self, header: Option<&HeaderValue>) -> Result<Arc<Access>, Denied> {
         let credentials = header.ok_or(Denied::NoToken)?.to_str().ok().and_then(Credentials::parse);
         credentials.and_then(|it| self.find(&it)).ok_or(Denied::UnknownToken)
@@ -110,8 +111,8 @@ impl Tokens {
 }
 
 impl Access {
-    /// Combines an `Idempotency-Key` with the name of the client, so that no other client can use up
-    /// the key or get its answer.
+    /// Combines an `Idempotency-Key` with the name of the client, so that no other client can
+    /// occupy the same key or read the answer stored for it.
     pub fn retry_key(&self, key: &[u8]) -> Bytes {
         let digest = Sha256::new().chain_update(Sha256::digest(&self.name)).chain_update(key);
         Bytes::copy_from_slice(&digest.finalize())

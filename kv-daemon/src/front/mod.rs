@@ -1,5 +1,5 @@
 //! The APIs for clients. Each translates its requests for `kv-service`, which decides where a
-//! request is served. `access` and `shared` are used by both.
+//! request is served. `access` and `shared` are used by both APIs.
 
 pub mod access;
 pub mod etcd;

@@ -21,11 +21,11 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::request::{Failure, ListQuery, ListShape, ReadLevel, Reason, Request};
 use kv_service::store::Store;
 
-/// How many backups may be sent at a time. Each holds a view of the store, which keeps deleted values
-/// in memory until everything is sent.
+/// How many backups may be sent at a time. Each holds a read-only copy of the store, which keeps
+/// deleted values in memory until everything is sent.
 const BACKUPS_MAX: usize = 4;
 
-/// Enough for 60,000 streams, or 500,000 watches.
+/// The size of `call_budget`: enough for 60,000 streams, or 500,000 watches.
 const CALLS_BYTES_MAX: u64 = 512 << 20;
 const LOGINS_BYTES_MAX: u64 = 8 << 20;
 
@@ -34,23 +34,26 @@ pub struct Shared {
     pub limits: HttpLimits,
     /// Limits the memory of all large uploads together.
     pub body_budget: Budget,
-    /// Limits the memory of all large JSON responses and large messages of etcd's API together. Raw values do
-    /// not count, because the store shares them.
+    /// Limits the memory of all large JSON responses and large messages of etcd's API together. Raw
+    /// values do not count, because they share their memory with the store.
     pub response_budget: Budget,
     /// Limits the memory of all calls, watches and small messages of etcd's API together.
     pub call_budget: Budget,
-    /// The same for calls that need no token, so that they cannot keep out the others.
+    /// A separate budget for etcd calls that need no token, so that they cannot use up the memory
+    /// of authenticated calls.
     pub login_budget: Budget,
-    /// The tokens of clients; `None`: they need none.
+    /// The tokens of clients; `None` if clients need no token.
     pub tokens: Option<FromFiles<Tokens>>,
     pub etcd_calls: EtcdCalls,
     backups: Arc<Semaphore>,
-    /// For work that would delay other connections of a thread, or the messages of other nodes.
+    /// The runtime for slow work, which would delay other clients or messages from other nodes if
+    /// it ran on a connection's thread.
     background: Handle,
 }
 
 impl Shared {
-    /// Call this on a runtime that serves no connections, because requests that take long will run on it.
+    /// Call this on a runtime that serves no connections, because slow requests will run on that
+    /// runtime.
     pub fn new(node: Arc<KvNode>, limits: HttpLimits, tokens: Option<FromFiles<Tokens>>) -> Shared {
         Shared {
             node,
@@ -74,8 +77,8 @@ impl Shared {
         }
     }
 
-    /// A view of the store as it is now, which later writes do not change. It has every write that was
-    /// acknowledged before, unless `level` allows a stale one.
+    /// A view of the store as it is now, which later writes do not change. The view contains every
+    /// write acknowledged before this call, unless `level` allows a stale read.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
         let query = ListQuery { shape: ListShape::Count, limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
@@ -83,7 +86,7 @@ impl Shared {
         Ok(self.node.require_serving().map_err(Failure::without_outcome)?.store.view())
     }
 
-    /// Begins a backup. Returns its revision, and the pieces of its file.
+    /// Begins a backup. Returns its revision, and the backup file as a stream of chunks.
     pub async fn backup(
         &self,
         deadline: Instant,
@@ -104,7 +107,7 @@ impl Shared {
         Ok((store.revision(), pieces))
     }
 
-    /// Carries out work that takes long on a thread that serves no connections.
+    /// Runs slow work on a thread that serves no connections.
     pub fn in_background<F>(&self, work: F) -> Pin<Box<dyn Future<Output = F::Output> + Send>>
     where
         F: Future<Output: Send> + Send + 'static,

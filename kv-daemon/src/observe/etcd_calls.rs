@@ -8,9 +8,9 @@ use kv_proto::status::Code;
 
 #[derive(Debug, Default)]
 pub struct EtcdCalls {
-    /// By method and result.
+    /// The number of finished calls, by method and status code.
     finished: Mutex<BTreeMap<(&'static str, Code), u64>>,
-    /// Each call in progress holds a clone.
+    /// Each call in progress holds a clone, so the reference count tracks the number of calls.
     inflight: Arc<()>,
 }
 

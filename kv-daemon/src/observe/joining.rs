@@ -1,4 +1,4 @@
-//! Logs once why a node that joins a cluster of one has no vote yet, and what to do.
+//! Logs once why a node that joins a single-node cluster has no vote yet, and what to do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::observe::status::hex;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until this node has a vote, or has said why not.
+/// Runs until this node has a vote, or until the reason why it has none is logged.
 pub async fn run(node: Arc<KvNode>) {
     while !node.is_stopping() {
         let Some(serving) = node.serving() else { return };

@@ -34,9 +34,10 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     let mut builder = Builder::new();
     builder.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or(write_style.to_owned()));
     let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
-    // A pattern after `/` is left out, because it would apply to the audit lines too.
+    // Ignore the message filter in `RUST_LOG` (the part after `/`), because it would also filter
+    // the audit lines.
     builder.parse_filters(&with_our_targets(filter.split('/').next().unwrap_or_default()));
-    // A quieter `RUST_LOG` must not hide who has changed something.
+    // A quieter `RUST_LOG` must not hide the audit lines, which record who changed what.
     builder.filter_module("audit", log::LevelFilter::Info);
     match format {
         LogFormat::Text => {
@@ -56,7 +57,8 @@ pub fn start(format: LogFormat) -> io::Result<()> {
         thread::Builder::new().name("log-lines".to_owned()).spawn(move || write_lines(&lines))?;
     }
     if log::max_level() < log::LevelFilter::Debug {
-        // Otherwise h2 prepares its traces for the log, which takes a tenth of the time of a gRPC call.
+        // Disable `tracing`. Otherwise the h2 crate prepares trace events for the log, which costs
+        // a tenth of the time of a gRPC call.
         let _ = tracing::dispatcher::set_global_default(tracing::Dispatch::none());
     }
     Ok(())
@@ -70,8 +72,8 @@ pub fn flush(timeout: Duration) {
     }
 }
 
-/// In `RUST_LOG`, some scripts call the store `distributed_kv_store`, and its consensus
-/// `distributed_kv_store::raft`.
+/// Translates the log targets that some scripts use in `RUST_LOG`, `distributed_kv_store` and
+/// `distributed_kv_store::raft`, to the names of our crates.
 fn with_our_targets(filter: &str) -> String {
     let targets =
         [("distributed_kv_store::raft", "raft_core"), ("distributed_kv_store", "kv_daemon")];

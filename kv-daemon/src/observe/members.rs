@@ -54,11 +54,12 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
         let reachable = match (is_this_node, core.leader) {
             (true, _) => Some(true),
             (false, Some(leader)) if leader == id => Some(true),
-            // A follower has no reason to connect to the others.
+            // A follower has no reason to connect to other followers.
             (false, Some(leader)) if leader != core.id => None,
             (false, _) => is_reachable(silence, connection),
         };
-        // Only the leader knows these, and only while the member answers.
+        // Only the leader knows a member's progress, which is current only while the member
+        // answers.
         let current = progress.filter(|_| reachable != Some(false));
         let rtt = current.and(connection).and_then(|connection| connection.rtt);
         let voter = core.membership.is_voter(id);
@@ -130,8 +131,9 @@ fn problem(
     Some(reasons.join(", "))
 }
 
-/// Explains why a learner that has caught up has no vote: a cluster of one does not grow to two, so
-/// a single learner waits for another one. `progress` is what the leader knows about this learner.
+/// Explains why a learner that has caught up has no vote: a cluster never grows from one voter to
+/// two, so a single learner waits for a second learner. `progress` is what the leader knows about
+/// this learner.
 fn why_not_a_voter(
     core: &Status,
     now: Time,
@@ -139,7 +141,7 @@ fn why_not_a_voter(
     progress: Option<&PeerStatus>,
 ) -> Option<String> {
     let membership = &core.membership;
-    // Only the leader knows who answers.
+    // Only the leader knows which members answer. Other nodes assume that all do.
     let answers = |id| core.peers.is_empty() || core.silent_for(id, now) <= REACHABLE_WITHIN;
     let becomes_voter = |id: &NodeId| will_become_voter(membership, *id) && answers(*id);
     let is_only_one = membership.learners().keys().filter(|id| becomes_voter(id)).eq([&id]);

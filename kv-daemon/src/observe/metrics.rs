@@ -219,8 +219,8 @@ fn add_peer_families(text: &mut Text, serving: &Serving) {
     }
 }
 
-/// The name of a member, or its node id while two members have the same name: a lost one, and the
-/// node that replaces it.
+/// The name of a member, or its node id while two members have the same name: a member that lost
+/// its data, and the node that replaces it.
 fn peer_label(status: &NodeStatus, id: NodeId) -> String {
     let name = name_of(status, id);
     let others = status.core.membership.members().filter(|(other, _)| *other != id);

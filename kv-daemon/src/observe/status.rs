@@ -49,7 +49,8 @@ impl Health {
 /// One check of `/readyz`.
 #[derive(Debug)]
 pub struct Check {
-    /// `node`, `storage`, `leader` or `applied`; with `?sync` also `sync`, which `admin` adds.
+    /// `node`, `storage`, `leader` or `applied`; with `?sync` also `sync`, which the handler in
+    /// `front::http::admin` adds.
     pub name: &'static str,
     /// What is wrong; `None` if the check passed.
     pub fault: Option<String>,
@@ -119,7 +120,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let no_leader = status.leader().is_none().then(|| explain_no_leader(node, serving, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
-    // A learner that only waits for another node has all data, and serves like a read replica.
+    // A learner that has caught up, and only waits for a second learner so that both can become
+    // voters, counts as ready: it has all data and serves like a read replica.
     let waits_for_another =
         || members(node, serving).iter().any(|it| it.node_id == hex(me) && it.waiting.is_some());
     let is_joining =
@@ -144,7 +146,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     ]
 }
 
-/// A node that is a cluster of its own, although another cluster expects a member at its address.
+/// The error text if this node is a single-node cluster, although another cluster expects a member
+/// at its address.
 fn expected_elsewhere(serving: &Serving, status: &NodeStatus) -> Option<String> {
     let other = serving.expected_by(status)?;
     Some(format!(
@@ -345,15 +348,15 @@ mod tests {
         KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null)
     }
 
-    /// The examples had no `https://`, so the node refused them.
+    /// Regression: the example commands used to lack `https://`, so they failed with TLS.
     #[test]
     fn the_examples_on_the_root_page_work_with_tls() {
         let text = welcome(&new_node(NodeTls { clients: true, ..NodeTls::default() }));
         assert!(text.contains("curl -X PUT https://a:1/kv/color"), "{text}");
     }
 
-    /// Reading a long log takes a while. All that time, clients were told that the node belongs to
-    /// no cluster.
+    /// Regression: while a node was reading a long log at startup, it used to tell clients that it
+    /// belonged to no cluster.
     #[test]
     fn a_node_that_reads_its_log_does_not_claim_to_have_no_cluster() {
         let node = new_node(NodeTls::default());
@@ -362,7 +365,7 @@ mod tests {
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer = node.ask(get, node.started, RequestOrigin::default()).now_or_never();
             let health = health(&node);
-            (answer.expect("it refuses at once").unwrap_err().reason, health.role, health.cluster)
+            (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };
         assert_eq!(answer(), (Reason::Forming, "forming", None));
         let cluster = ClusterId(7);

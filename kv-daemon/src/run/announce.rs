@@ -12,12 +12,13 @@ use crate::observe::status;
 /// How often a starting node checks whether it is ready, to print an example.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Prints the address of the node to stdout, and an example as soon as it works.
+/// Prints the address of the node to stdout, and an example command once the node is ready.
 pub async fn print_welcome(node: Arc<KvNode>, data_dir: String) {
     let (name, url) = (&node.me.name, node.tls.url(&node.me.address));
     print_line(format!("{name} listens on {url}, data directory {data_dir}\n"));
-    // The service manager is told when the log has been read. A new node does not wait until it
-    // serves requests: the nodes that it needs for that may be started only after it.
+    // An existing node notifies the service manager once it has read its log. A new node does so at
+    // once: it needs its peers to form a cluster, and the service manager may start those peers
+    // only after this node has reported ready.
     while node.cluster().is_some() && node.serving().is_none() {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
@@ -28,7 +29,8 @@ pub async fn print_welcome(node: Arc<KvNode>, data_dir: String) {
     print_line(format!("try: curl -X PUT {url}/kv/color -d blue && curl {url}/kv/color\n"));
 }
 
-/// Tells systemd about the state of this process, if it has started it with `Type=notify`.
+/// Tells systemd about the state of this process, if systemd started the process with
+/// `Type=notify`.
 pub fn notify_service_manager(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(false, &[state]) {
         log::warn!("the service manager cannot be notified: {error}");

@@ -1,6 +1,6 @@
-//! The data directory of a node whose data is damaged. It cannot be repaired, but the other members
-//! of the cluster have the data. So a new node starts in a directory beside it, and asks them to
-//! replace the old node with the new one:
+//! Replaces a damaged data directory. The directory cannot be repaired, but the other members of
+//! the cluster have the data. So a new node starts in a sibling directory, and asks the cluster to
+//! admit it in place of the old node:
 //!
 //! ```text
 //! node1                 the damaged directory, until the cluster has admitted the new node
@@ -8,9 +8,9 @@
 //! node1.damaged-TIME    the damaged directory after that; TIME is in seconds since 1970
 //! ```
 //!
-//! From now on, nothing in the damaged directory is changed. After a crash the next start
-//! continues: if the new node belongs to a cluster, it finishes the renaming
-//! ([`finish_replacement`]), otherwise it asks again.
+//! Once the damage is found, nothing in the damaged directory is changed. After a crash, the next
+//! start resumes the replacement: if the new node already belongs to a cluster,
+//! [`finish_replacement`] completes the renaming; otherwise the node asks the cluster again.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,9 +36,8 @@ pub struct DamagedDir {
 }
 
 impl DamagedDir {
-    /// Locks a directory in which a start has found damage, and creates the one of the new node.
-    /// `exit` describes the damage, and is returned with a reason if no directory can take the
-    /// place of this one.
+    /// Locks the damaged directory at `path`, and creates the directory of the new node. `exit`
+    /// describes the damage. If `path` cannot be replaced, returns `exit` with the reason added.
     pub fn lock(path: &Path, files: DataFiles, exit: Exit) -> Result<DamagedDir, Exit> {
         let lock = meta::lock(&FileDisk::read_only(path)).map_err(|error| storage_exit(&error))?;
         let created =
@@ -65,7 +64,7 @@ impl DamagedDir {
         Some(read_meta(&self.path, &self.files)?.name)
     }
 
-    /// Says in the log what is damaged, and what happens now.
+    /// Logs the damage, and that a new node will replace the damaged one.
     pub fn log_replacement(&self) {
         log::error!("{}", self.exit.message);
         log::warn!(
@@ -76,11 +75,11 @@ impl DamagedDir {
         );
     }
 
-    /// No cluster is known that has the data: removes the directory of the new node, which is still
-    /// empty, and returns the damage.
+    /// Called when no known cluster has the data. Removes the directory of the new node, which
+    /// holds no data yet, and returns the error that describes the damage.
     pub fn give_up(&self) -> Exit {
         let new = self.replacement();
-        // What cannot be removed is used again by the next start.
+        // Errors are ignored: the next start reuses any leftover files.
         let _ = fs::remove_file(new.join(META));
         let _ = fs::remove_file(new.join(KEY));
         let _ = fs::remove_file(new.join(LOCK));
@@ -93,11 +92,11 @@ impl DamagedDir {
         Exit { message, ..self.exit }
     }
 
-    /// The cluster has admitted the `new` node: moves its directory to the place of the damaged
-    /// one.
+    /// Called when the cluster has admitted the new node. Moves the directory `new` to the path of
+    /// the damaged directory.
     pub fn replace(self, new: DataDir) -> Result<DataDir, Exit> {
         let name = new.meta().name.clone();
-        // Its lock must be taken again under the new path.
+        // Release the lock on `new`. It must be taken again under the new path.
         drop(new);
         rename_both(&self.path)?;
         let disk = self.files.open(&self.path);
@@ -106,8 +105,8 @@ impl DamagedDir {
     }
 }
 
-/// Renames the directories if the last process ended before it had done so. That is the case if the
-/// node in the directory beside `path` belongs to a cluster.
+/// Completes the renaming if the previous process ended before doing so. That is the case if the
+/// node in the `.replacement` directory already belongs to a cluster.
 pub fn finish_replacement(path: &Path, files: &DataFiles) -> Result<(), Exit> {
     let new = files.read_only(&replacement_of(path)).map_err(|error| storage_exit(&error))?;
     let meta = Meta::load(&*new).map_err(|error| storage_exit(&error))?;
@@ -121,7 +120,7 @@ pub fn finish_replacement(path: &Path, files: &DataFiles) -> Result<(), Exit> {
     rename_both(path)
 }
 
-/// The identity in a directory that may be damaged.
+/// Reads the node's identity from a directory that may be damaged; `None` if that fails.
 fn read_meta(path: &Path, files: &DataFiles) -> Option<Meta> {
     Meta::load(&*files.read_only(path).ok()?).ok()?
 }
@@ -156,7 +155,8 @@ fn rename(from: &Path, to: &Path) -> Result<(), Exit> {
     })
 }
 
-/// A mount point cannot be renamed, and a link may lead to another disk than its parent directory.
+/// Fails if `path` is a mount point, which cannot be renamed, or a symbolic link, whose target may
+/// be on a different disk than the link's parent directory.
 fn check_can_be_renamed(path: &Path) -> io::Result<()> {
     let (own, parent) = (fs::symlink_metadata(path)?, fs::metadata(parent_of(path))?);
     match path.file_name().is_some() && own.is_dir() && own.dev() == parent.dev() {

@@ -68,7 +68,7 @@ pub(super) fn failure_exit(failure: &NodeFailure) -> Exit {
     let code = match failure {
         NodeFailure::Storage(error) if error.is_damage() => DAMAGE,
         NodeFailure::Storage(_) => 15,
-        // The checksums of the snapshot are right, so another version has written it.
+        // The checksums of the snapshot are right, so a different program version wrote it.
         NodeFailure::Restore(_) => 14,
         NodeFailure::Panicked { .. } => 101,
     };

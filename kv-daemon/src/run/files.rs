@@ -12,7 +12,7 @@ use crate::data_files::DataFiles;
 use crate::front::access::Tokens;
 use crate::sharding::initial_map::InitialMap;
 
-/// What the files contain. `--restore` names one too, but it may be large, and is read later.
+/// The contents of the files. The backup named by `--restore` may be large, and is read later.
 pub struct Files {
     pub initial_map: Option<InitialMap>,
     pub security: ConnectionSecurity,
@@ -23,7 +23,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The error names the file that cannot be read, or is not valid.
+    /// Reads all files. An error names the file that is unreadable or invalid.
     pub fn read(config: &Config) -> Result<Files, Exit> {
         let read = || -> Result<Files, String> {
             let security = &config.security;

@@ -1,6 +1,7 @@
 //! Asks the other clusters whether they would accept a new shard map, before it is installed here.
-//! A cluster refuses a map that takes slots with keys away from it. If the other clusters used that
-//! map all the same, the operator would believe that the slots have moved.
+//! A cluster refuses a map that takes away slots (hash buckets of keys) that still hold keys. If
+//! the remaining clusters used that map anyway, the operator would believe that the slots have
+//! moved.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use super::remote::RemoteClusters;
 use kv_client::headers::CLUSTER;
 use kv_client::pool::Call;
 
-/// How long a node of another cluster may take to answer. It may have to visit all of its keys.
+/// How long a node of another cluster may take to answer. That node may have to scan all its keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks every other cluster that is a member of the new map. `current` is the map that this
-/// cluster, `me`, uses now. The error consists of whole sentences about each cluster that refuses
-/// the map, and each that would lose slots but does not answer. Clusters that lose nothing may be
-/// down: they fetch the map later.
+/// cluster, `me`, uses now. The error message names each cluster that refuses the map, or that
+/// would lose slots but does not answer. Clusters that lose nothing may be down: they fetch the map
+/// later.
 pub async fn check(
     remote: &RemoteClusters,
     me: &MemberId,

@@ -1,5 +1,5 @@
 //! The shard map that a node is started with, from `--carp FILE`. The file is read once. It has an
-//! effect only if the log contains no map, or one with a lower epoch.
+//! effect only if the Raft log contains no map, or a map with a lower epoch (version number).
 
 use std::path::Path;
 

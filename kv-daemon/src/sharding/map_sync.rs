@@ -1,9 +1,10 @@
 //! Keeps the shard map of this cluster up to date.
 //!
 //! Every node of the cluster runs [`run`], which notices when the map in the log has changed. Once
-//! a second, the leader also asks the other clusters for their maps and for the slots they have
-//! released. It proposes newer maps and released slots to this cluster's log. The store decides
-//! whether a map is accepted. If it refuses one, the reason is logged once.
+//! a second, the leader also asks the other clusters for their maps and for the slots (hash buckets
+//! of keys) that they have released, that is, stopped serving. The leader proposes newer maps and
+//! released slots to this cluster's log. The store decides whether a map is accepted. If the store
+//! refuses a map, the reason is logged once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use kv_service::request::Request;
 use kv_service::store::command::Reply;
 use kv_service::store::ownership::ShardCommand;
 
-/// How often the store is checked for a new map, once it has one. A longer interval delays the
-/// answers to clients that wait for a map.
+/// How often a store that already has a map is checked for a newer one. A longer interval delays
+/// the answers to clients that wait for a map.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often the other clusters are asked, and how often a store without a map is checked for one.
 /// With a longer interval, a new map takes longer to reach all clusters.
@@ -78,8 +79,8 @@ async fn propose_initial_map(node: &KvNode, serving: &Serving, refusals: &mut Re
     }
 }
 
-/// Asks every other cluster for its map. Proposes the newest map, and which slots the others have
-/// released.
+/// Asks every other cluster for its map. Proposes the newest map, and proposes taking over the
+/// slots that the other clusters have released.
 async fn poll_other_clusters(node: &KvNode, serving: &Serving, refusals: &mut Refusals) {
     let Some(ownership) = serving.store.ownership() else { return };
     let epoch = ownership.shard_map().epoch();
@@ -123,7 +124,7 @@ async fn poll_other_clusters(node: &KvNode, serving: &Serving, refusals: &mut Re
     }
 }
 
-/// Proposes a map. Returns `false` if it may be accepted later.
+/// Proposes a map. Returns `false` if the map was not installed, but a later attempt may succeed.
 async fn propose_map(
     node: &KvNode,
     me: &MemberId,
@@ -136,8 +137,8 @@ async fn propose_map(
     if refusals.last_state == Some(state) {
         return false;
     }
-    // First check the map against a view of the store. Otherwise a map that is refused would be
-    // written to the log every second, and the Raft node would count keys each time.
+    // First check the map against a read-only copy of the store. Otherwise a map that is refused
+    // would be written to the log every second, and the Raft node would count keys each time.
     let (view, name, candidate) = (serving.store.view(), me.clone(), map.clone());
     let checked = tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await;
     match checked {

@@ -1,8 +1,9 @@
 //! Sharding as one node sees it: the keys are divided among several clusters, and this node belongs
 //! to one of them.
 //!
-//! Which slots this cluster serves is decided in its own log ([`kv_service::store::ownership`]),
-//! not here. These modules do what needs the network or a clock:
+//! Which slots (groups of keys with the same hash) this cluster serves is decided in its own log
+//! ([`kv_service::store::ownership`]), not here. These modules do what needs the network or a
+//! clock:
 //!
 //! - [`initial_map`] reads the shard map that a node is started with.
 //! - [`acceptance`] asks the other clusters whether they would accept a new map.
@@ -29,12 +30,12 @@ use kv_client::tls::ClientTls;
 use self::initial_map::InitialMap;
 use self::remote::RemoteClusters;
 
-/// How many maps are kept, the current one included. A client that has one of them gets only the
-/// changes.
+/// How many shard maps are kept, including the current map. A client that already has one of these
+/// maps can fetch just the changes since then.
 const RECENT_MAPS_MAX: usize = 8;
 
-/// How many lists of all clusters (`?scatter`) one node makes at the same time. Each keeps a page
-/// of every cluster in memory.
+/// How many list requests across all clusters (`?scatter`) one node serves at the same time. Each
+/// request keeps one page of keys per cluster in memory.
 const SCATTERS_MAX: usize = 16;
 
 /// What a node knows about sharding in addition to what is in the log.
@@ -48,7 +49,7 @@ pub struct ShardingState {
     pub forwarded: AtomicU64,
     /// Counts clients that were told to ask another cluster.
     pub misdirected: AtomicU64,
-    /// The epoch of the current map; 0 without one.
+    /// The epoch (version number) of the current shard map; 0 if there is no map.
     epoch: watch::Sender<u64>,
     /// The current map and those before it, the newest last.
     recent_maps: Mutex<VecDeque<Arc<Ownership>>>,
@@ -56,7 +57,7 @@ pub struct ShardingState {
 }
 
 impl ShardingState {
-    /// The state of a node that was started with these flags.
+    /// Creates the state from the node's startup settings.
     pub fn new(
         name: Option<MemberId>,
         initial_map: Option<InitialMap>,
@@ -75,8 +76,8 @@ impl ShardingState {
         }
     }
 
-    /// Receives the epoch of each new map, soon after the map has taken effect ([`map_sync`]). It
-    /// is 0 while there is no map.
+    /// Receives the epoch of each new map, soon after the map has taken effect ([`map_sync`]). The
+    /// epoch is 0 while there is no map.
     pub fn epochs(&self) -> watch::Receiver<u64> {
         self.epoch.subscribe()
     }
@@ -88,7 +89,7 @@ impl ShardingState {
         found.map(|ownership| ownership.shard_map().clone())
     }
 
-    /// Records the current map and notifies of its epoch.
+    /// Records the current map and publishes its epoch to the receivers from `epochs`.
     fn set_current_map(&self, ownership: &Arc<Ownership>) {
         let mut maps = self.recent_maps.lock().unwrap_or_else(PoisonError::into_inner);
         if maps.back().is_none_or(|last| last.shard_map().epoch() < ownership.shard_map().epoch()) {

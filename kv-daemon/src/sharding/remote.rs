@@ -26,7 +26,7 @@ use kv_service::call::Forwarded;
 use kv_service::codec::{Parts, decode_result, encode_request};
 use kv_service::request::Request;
 
-/// The path that takes requests from other clusters.
+/// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
 
 /// The result of a request to another cluster.
@@ -41,7 +41,7 @@ pub struct RemoteAnswer {
 #[derive(Debug)]
 pub struct ClusterReport {
     pub progress: MapProgress,
-    /// Its shard map; `None` if the caller already has a map of the same epoch.
+    /// That cluster's shard map; `None` if the caller already has a map of the same epoch.
     pub map: Option<ShardMap>,
 }
 
@@ -50,14 +50,14 @@ pub struct RemoteClusters {
     pool: Pool,
     /// Limits the requests in progress, because each needs an open file.
     permits: Semaphore,
-    /// For each cluster, which of its URLs to try first: the one that answered last, or the one
-    /// after it if the connection has failed since.
+    /// For each cluster, the index of the URL to try first: the URL that answered last, or the next
+    /// URL if the connection has failed since.
     preferred: Mutex<BTreeMap<MemberId, usize>>,
 }
 
 impl RemoteClusters {
-    /// `tls` has the certificates between nodes, if they use TLS. All clusters have the same
-    /// authority.
+    /// `tls` holds the certificates for connections between nodes, if those use TLS. All clusters
+    /// share one certificate authority.
     pub fn new(tls: Option<Arc<ClientTls>>, requests_max: usize) -> RemoteClusters {
         let permits = Semaphore::new(requests_max);
         RemoteClusters { pool: Pool::new(tls, None), permits, preferred: Mutex::default() }
@@ -109,7 +109,7 @@ impl RemoteClusters {
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
     /// must be one that can safely be sent more than once. The error is a human-readable reason why
-    /// the last of them did not answer.
+    /// the last node did not answer.
     pub async fn fetch(
         &self,
         cluster: &MemberId,
@@ -133,8 +133,8 @@ impl RemoteClusters {
         Err(last_error)
     }
 
-    /// Asks another cluster for its report. The report leaves out the shard map if its epoch is
-    /// `known`. The error is a human-readable reason.
+    /// Asks another cluster for its shard map and its progress in releasing slots. The report
+    /// leaves out the map if the map's epoch equals `known`. The error is a human-readable reason.
     pub async fn fetch_report(
         &self,
         other: &RemoteCluster,
@@ -187,7 +187,7 @@ impl RemoteClusters {
         positions.filter_map(|at| Some((at, urls[at].parse().ok()?))).collect()
     }
 
-    /// Tries this URL first from now on.
+    /// Makes the URL at `position` the first to try for `cluster` from now on.
     fn prefer(&self, cluster: &MemberId, position: usize) {
         let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
         if preferred.get(cluster) != Some(&position) {
@@ -202,9 +202,9 @@ fn result_of(reply: Reply) -> Forwarded {
         let result = remove_checksum(reply.body).and_then(|body| decode_result(&body).ok());
         return result.map_or(Forwarded::Broken, Forwarded::Answered);
     }
-    // A node answers with another status only if it has not started to work on the request. An
-    // answer without `KV-Served-By` is from a proxy, which may have forwarded the request before it
-    // failed.
+    // A node answers with a status other than 200 only if it has not started to work on the
+    // request. An answer without `KV-Served-By` is from a proxy, which may have forwarded the
+    // request before it failed.
     match reply.header(&SERVED_BY) {
         Some(_) => Forwarded::NothingSent,
         None => Forwarded::Broken,
@@ -223,7 +223,8 @@ pub fn add_checksum(encoded: &Parts) -> Bytes {
     body.freeze()
 }
 
-/// Removes the checksum that [`add_checksum`] has added. `None`: it does not match the body.
+/// Removes the checksum that [`add_checksum`] has added. Returns `None` if the checksum does not
+/// match the body.
 pub fn remove_checksum(mut body: Bytes) -> Option<Bytes> {
     if body.len() < 4 {
         return None;

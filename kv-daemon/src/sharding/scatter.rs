@@ -1,4 +1,4 @@
-//! Lists and deletes keys of all clusters.
+//! Lists and deletes keys across all clusters of the shard map (scatter-gather).
 //!
 //! For a list, each cluster is asked for its keys, page by page, and the pages are merged. No key
 //! appears twice, since a cluster holds only keys of its own slots. The list is either complete, or
@@ -61,9 +61,9 @@ pub async fn list(
     }
 }
 
-/// Deletes the keys of a range in all clusters, one after the other. Returns how many there were,
-/// and the revision of this cluster. If a cluster fails, others may have deleted their keys
-/// already.
+/// Deletes the keys of a range in all clusters, one after the other. Returns the number of deleted
+/// keys and the revision of this cluster. If one cluster fails, other clusters may have deleted
+/// their keys already.
 pub async fn delete(
     node: &KvNode,
     request: Request,
@@ -80,7 +80,8 @@ pub async fn delete(
     for RemoteCluster { id, urls } in ownership.iter().flat_map(|ownership| ownership.others()) {
         let (remote, hops) = (&node.sharding.remote, origin.hops.saturating_add(1));
         let answer = remote.forward(&id, &urls, &request, deadline, deadline, hops).await;
-        // The newer map may have clusters that were not asked.
+        // Fail if that cluster has a newer shard map: the map may list clusters that this loop does
+        // not ask.
         let ours = node.serving().and_then(|serving| serving.store.map_epoch());
         if let Some(epoch) = answer.epoch.filter(|epoch| ours < Some(*epoch)) {
             let (reason, outcome) = (Reason::MapBehind { epoch }, Some(Outcome::Unknown));
@@ -110,7 +111,7 @@ pub fn deleted(answer: &Answer) -> Option<(u64, u64)> {
     }
 }
 
-/// The parameters of one list.
+/// The parameters of one list request across all clusters.
 struct Scatter<'a> {
     node: &'a KvNode,
     serving: &'a Serving,
@@ -128,7 +129,7 @@ struct ClusterKeys {
     remote: Option<RemoteCluster>,
     /// Items that were received but are not in the list yet.
     items: VecDeque<(Bytes, Record)>,
-    /// The key after which the next page begins, in the order of the list, if there is one.
+    /// The next page begins after this key, in list order. `None` if there are no more pages.
     next: Option<Bytes>,
     count: u64,
     revision: u64,
@@ -139,7 +140,8 @@ impl Scatter<'_> {
         // `None` stands for this node's own cluster.
         let mut remotes = vec![None];
         remotes.extend(self.ownership.iter().flat_map(|ownership| ownership.others()).map(Some));
-        // Twice an equal share, so that most lists need one page of each cluster.
+        // Ask each cluster for twice its even share of the limit, so that most lists need only one
+        // page per cluster.
         let share = (2 * self.query.limit).div_ceil(remotes.len() as u32);
         let limit = share.max(PAGE_ITEMS_MIN).min(self.query.limit);
         let first_pages = remotes.into_iter().map(|remote| self.first_page(remote, limit));
@@ -226,12 +228,13 @@ impl Scatter<'_> {
                     return Err(match failure.reason {
                         Reason::TooStale { .. } | Reason::Busy | Reason::Deadline => failure,
                         // Other reasons describe the state of that cluster, for example that it has
-                        // no leader. The client would take them for the state of this cluster.
+                        // no leader. The client would mistake them for the state of this cluster.
                         _ => unreachable(),
                     });
                 }
                 Forwarded::Answered(answer) if epoch.is_some() => return listed(answer),
-                // That cluster has no shard map. It may be about to receive this one.
+                // That cluster has no shard map. It may be about to receive ours, so it is asked
+                // again until `give_up_at`.
                 Forwarded::Answered(_) if give_up_at <= Instant::now() => {
                     let reason = Reason::MapMissing { cluster: id.clone() };
                     return Err(Failure::without_outcome(reason));

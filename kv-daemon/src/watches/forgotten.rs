@@ -1,5 +1,6 @@
-//! The history as it was before the last compactions. A node can apply some writes and their compaction
-//! in one batch, before any watch has looked at them. Open watches read them here.
+//! Short-lived copies of the store's history from just before recent compactions. A node can apply
+//! writes and compact them away in one batch, before any watch has seen them. Open watches then
+//! read those writes from these copies.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kv_service::store::Store;
 
-/// How long a history is kept. A watch that is further behind ends.
+/// How long a copy is kept. A watch that still needs the copy after that time ends.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// Each history with the time of its compaction, oldest first.
@@ -19,7 +20,7 @@ impl Forgotten {
         self.lock().push_back((Instant::now(), history));
     }
 
-    /// A history with this revision that was compacted after `since`.
+    /// Finds a copy of the history that contains `revision` and was made no earlier than `since`.
     pub fn find(&self, revision: u64, since: Instant) -> Option<Store> {
         let has_it =
             |store: &Store| (store.oldest_revision()..=store.revision()).contains(&revision);
@@ -33,7 +34,7 @@ impl Forgotten {
         let mut kept = self.lock();
         let count = kept.partition_point(|(at, _)| KEPT_FOR < at.elapsed());
         let _old: Vec<_> = kept.drain(..count).collect();
-        // Freeing them takes a while, so it is not done under the lock.
+        // Freeing the old copies takes a while, so it is not done under the lock.
         drop(kept);
     }
 

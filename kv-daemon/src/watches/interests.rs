@@ -1,8 +1,8 @@
 //! Finds the watches to wake when a key has changed.
 //!
 //! A watch of a single key is found by that key. A watch of a range is found by the longest prefix
-//! that all keys of the range have. So it is also woken for other keys with this prefix, but never
-//! misses one of its own.
+//! that all keys of the range share. So such a watch may also be woken for keys outside its range,
+//! but never misses a key inside it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -19,7 +19,7 @@ use kv_service::request::EventId;
 #[derive(Debug, Default)]
 struct Watchers {
     by_number: BTreeMap<u64, Arc<Signal>>,
-    /// The step in which they were woken last.
+    /// The batch of changes (`step` in `Interests::wake`) for which these watches were last woken.
     woken_in: Cell<Option<EventId>>,
 }
 
@@ -60,8 +60,8 @@ impl Interests {
         }
     }
 
-    /// Wakes the watches whose range may contain this key. `step` is the first of the changes that are
-    /// looked at together. For all of them, a watch is woken only once.
+    /// Wakes the watches whose range may contain this key. Changes are processed in batches, and
+    /// `step` is the id at which the current batch starts. A watch is woken at most once per batch.
     pub fn wake(&self, key: &[u8], step: EventId) {
         let wake = |watchers: &Watchers| {
             if watchers.woken_in.replace(Some(step)) != Some(step) {
@@ -71,7 +71,8 @@ impl Interests {
         if let Some(watchers) = self.keys.get(key) {
             wake(watchers);
         }
-        // Visits the prefixes of the key, the longest first, and skips what is between them.
+        // Visit the registered prefixes of `key`, longest first, and jump over the unrelated
+        // entries that sort between them.
         let mut end = Bound::Included(key);
         while let Some((prefix, watchers)) =
             self.prefixes.range::<[u8], _>((Bound::Unbounded, end)).next_back()

@@ -1,9 +1,9 @@
-//! The watches of this node: who waits for changes of which keys.
+//! Tracks the open watches of this node, and wakes them when their keys change.
 //!
 //! A watch is a position in the history of the store ([`kv_service::watch::Watch`]), so it needs no
 //! queue here. One task looks at each change once, and wakes the watches whose range may contain
-//! the key. Each of them then reads the history itself. While there are no watches, all this costs
-//! a write one atomic load.
+//! the key. Each woken watch then reads the history itself. While there are no watches, the
+//! overhead per write is one atomic load.
 
 mod forgotten;
 mod interests;
@@ -25,11 +25,11 @@ use kv_service::store::Compacted;
 use kv_service::store::shared::{Notice, SharedStore};
 use kv_service::watch::Watch;
 
-/// How many changes are looked at under one lock of the store.
+/// How many changes are processed each time the store is locked.
 const CHANGES_PER_STEP: usize = 1000;
 
-/// A node without a leader for this time ends its watches, so that their clients look for another
-/// node.
+/// A node that has had no leader for this long ends its watches, so that their clients look for
+/// another node.
 const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct Watches {
     /// The number of open watches.
     count: AtomicU64,
     last_number: AtomicU64,
-    /// How often all watches were ended.
+    /// Counts the calls of `end_all`. A watch has ended if this count has changed since it opened.
     ended: AtomicU64,
     /// The watches were woken for all changes up to this revision.
     woken_up_to: AtomicU64,
@@ -47,12 +47,12 @@ pub struct Watches {
     forgotten: Forgotten,
 }
 
-/// An open watch. Dropping it ends it.
+/// An open watch. Dropping this value ends the watch.
 pub struct OpenWatch {
     node: Arc<KvNode>,
     range: KeyRange,
     number: u64,
-    /// The value of `ended` when it began.
+    /// The value of `Watches::ended` when this watch was opened.
     ended: u64,
     opened: Instant,
     wake: Arc<Signal>,
@@ -84,7 +84,8 @@ impl Watches {
 }
 
 impl OpenWatch {
-    /// Registers a watch. Only changes after this wake it, so read the store after this.
+    /// Registers a watch. Only later changes wake the watch, so register first and read the store
+    /// afterwards.
     pub fn new(node: Arc<KvNode>, range: KeyRange) -> OpenWatch {
         let watches = &node.watches;
         let number = watches.last_number.fetch_add(1, Ordering::Relaxed);
@@ -103,10 +104,12 @@ impl OpenWatch {
         self.wake.raised().await;
     }
 
-    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other keys, so
-    /// it does not matter if those are forgotten. If it has more to read afterwards, it is woken.
+    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other
+    /// keys, so it does not matter if those changes were compacted. If more events remain
+    /// afterwards, the watch is woken again.
     pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
-        // This must be read first, because it is increased after the watches were woken.
+        // Load `woken_up_to` before calling `wake.take()`. `run` increases it only after waking the
+        // watches, so `take` then covers every change up to the loaded revision.
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
         watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
         let events = watch.read(store).or_else(|compacted| {
@@ -119,7 +122,7 @@ impl OpenWatch {
         events
     }
 
-    /// Sets a watch back, to read the events from this revision on again later.
+    /// Moves a watch back, so that its next read starts at `revision` again.
     pub fn rewind(&self, watch: &mut Watch, revision: u64) {
         *watch = Watch::from(self.range.clone(), EventId { revision, number: 0 });
         self.wake.raise(0);
@@ -142,7 +145,8 @@ impl Drop for OpenWatch {
 pub async fn run(node: Arc<KvNode>) {
     let Some(serving) = node.serving() else { return };
     let mut seen = EventId { revision: serving.store.revision() + 1, number: 0 };
-    // A watch that began before this may wait for one of the changes that are skipped here.
+    // This task skips the changes before `seen`. A watch that is already open may be waiting for
+    // one of those changes, so wake all watches once.
     node.watches.lock().wake_all();
     let mut leaderless_since = None;
     while !serving.handle.status().stopped {
@@ -181,8 +185,8 @@ fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> Even
             Ok(after) if after.revision <= store.revision() => next = after,
             Ok(after) => return after,
             // The history was compacted or replaced, so every watch has to read the store. The
-            // position to continue from is read before they are woken, so that no later change is
-            // skipped.
+            // position to continue from is read before the watches are woken, so that no later
+            // change is skipped.
             Err(_) => {
                 let next = EventId { revision: store.revision() + 1, number: 0 };
                 interests.wake_all();

@@ -12,7 +12,7 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// There may be changes at this revision or later.
+    /// Wakes the watch and tells it that there may be changes at `revision` or later.
     pub fn raise(&self, revision: u64) {
         self.first_unread.fetch_min(revision, Ordering::AcqRel);
         self.notify.notify_one();
@@ -22,7 +22,8 @@ impl Signal {
         self.notify.notified().await;
     }
 
-    /// The revision from which the watch has to read; `u64::MAX` if there were no changes.
+    /// Returns the revision from which the watch has to read (`u64::MAX` if there were no changes),
+    /// and resets that revision.
     pub fn take(&self) -> u64 {
         self.first_unread.swap(u64::MAX, Ordering::AcqRel)
     }

@@ -1,4 +1,5 @@
-//! Backups, and moving keys between clusters: `kv backup`, `--restore`, `kv export`, `import` and `mirror`.
+//! Backups, and moving keys between clusters: `kv backup`, `--restore`, `kv export`, `import` and
+//! `mirror`.
 
 use std::fs;
 use std::process::Stdio;
@@ -14,7 +15,7 @@ use crate::support::kv::{command, kv, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::wait_until;
 
-/// Each transaction writes a key of its own and the same number to the key `last`.
+/// Writes `number` to the keys `k{number}` and `last` in one transaction.
 fn write(port: u16, number: u64) {
     let put = |key: String| json!({"put": {"key": key, "value": number.to_string()}});
     let transaction = json!({"success": [put(format!("k{number}")), put("last".to_owned())]});
@@ -51,7 +52,7 @@ fn a_backup_under_load_restores_one_consistent_state() {
     let count = restored.get("/kv?count").json()["count"].as_u64().unwrap();
     assert_eq!(count, last + 2, "every transaction is there as a whole or not at all");
     assert_eq!(restored.get(&format!("/kv/k{last}")).text(), last.to_string());
-    // Revisions of the old cluster fit nothing here.
+    // Revisions jump far ahead, so that no revision of the old cluster matches a restored key.
     assert!(1 << 32 < restored.get("/kv/last").header("kv-revision").parse::<u64>().unwrap());
     write(restored.port(), last + 1);
 
@@ -78,7 +79,7 @@ fn backups_are_written_in_an_interval_and_old_ones_removed() {
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".backup")).collect::<Vec<_>>()
     };
-    wait_until("the first two were removed", || {
+    wait_until("the first backup is removed and two remain", || {
         node.put("/kv/a", b"1");
         revision += 1;
         let names = names();
@@ -106,7 +107,8 @@ fn keys_are_exported_imported_and_mirrored() {
     fs::write(&file, b"app/color\tgreen\nother\t1\t2\n").unwrap();
     let replaced = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
     assert!(replaced.err.ends_with("wrote 2 keys\ndeleted 1 key\n"), "{replaced:?}");
-    // Nothing is deleted by mistake.
+    // `--replace` refuses likely mistakes: piped input, an empty prefix, or a prefix that no
+    // imported key has.
     for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 1)] {
         let refused = kv_with_stdin(&["-p", &ports[1], "import", file, "--replace", prefix], b"");
         assert_eq!(refused.code, Some(code), "{refused:?}");
@@ -120,10 +122,10 @@ fn keys_are_exported_imported_and_mirrored() {
     let target = format!("http://127.0.0.1:{}", ports[1]);
     let mut mirror = command(&["-p", &ports[0], "mirror", &target, "--prefix", "app/"]);
     let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("it copies what is there", || to.get("/kv/app/size").text() == "xl");
+    wait_until("the mirror copies the existing keys", || to.get("/kv/app/size").text() == "xl");
     from.put("/kv/app/color", b"red");
     from.ask("DELETE", "/kv/app/size", &[], b"");
-    wait_until("it copies changes", || {
+    wait_until("the mirror copies changes", || {
         to.get("/kv/app/color").text() == "red" && to.get("/kv/app/size").status == 404
     });
     assert!(!kv(&["-p", &ports[0], "export"]).text().contains("locks"), "a lock is not copied");
@@ -133,7 +135,8 @@ fn keys_are_exported_imported_and_mirrored() {
     assert!(itself.code == Some(2) && itself.err.contains("same cluster"), "{itself:?}");
 }
 
-/// After a gap in the changes, a mirror deleted all keys of its target that the source did not have.
+/// Regression: after missing changes because of a compaction, a mirror used to delete all keys of
+/// its target that the source did not have.
 #[test]
 fn a_mirror_deletes_only_what_it_has_copied() {
     for delete in [false, true] {
@@ -141,7 +144,7 @@ fn a_mirror_deletes_only_what_it_has_copied() {
             "/cluster/status" => answer(200, r#"{"cluster":"source"}"#),
             "/kv" => {
                 let item = |key| json!({"key": key, "value": "1", "revision": 1, "create_revision": 1, "version": 1});
-                // `old` is deleted during the gap.
+                // `old` is deleted while the mirror is missing changes.
                 let keys = if earlier == 0 { &["kept", "old"][..] } else { &["kept"] };
                 let items: Vec<Value> = keys.iter().map(item).collect();
                 answer(
@@ -161,7 +164,7 @@ fn a_mirror_deletes_only_what_it_has_copied() {
         let source_url = source.url();
         let mut mirror = command(&[&["-s", &source_url, "mirror", &target], flags].concat());
         let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-        wait_until("it has copied everything again", || source.requests("/watch").len() == 2);
+        wait_until("the mirror has copied all again", || source.requests("/watch").len() == 2);
         let left = kv(&["-s", &target, "list", "--keys"]);
         let own = if delete { "" } else { "own\n" };
         assert_eq!(left.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));

@@ -23,7 +23,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     // The timeout is long, so that a busy machine causes no election.
     let mut cluster = Cluster::start(3, &["--election-timeout", "3s"]);
     let leader = cluster.wait_leader();
-    let term = cluster.health(leader).expect("it runs").term;
+    let term = cluster.health(leader).expect("the node is running").term;
     let [written_at, read_at] = cluster.others(leader)[..] else { panic!("three nodes") };
     let value = noise(LARGEST);
     let ports = cluster.ports();
@@ -43,16 +43,16 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
         });
         let stop_writer = SetOnDrop(&stored);
         let mut connection = Connection::to(ports[written_at]);
-        connection.begin_chunked_put("/kv/large?timeout=100s").expect("it listens");
+        connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
         for piece in value.chunks(256 << 10) {
-            connection.send_chunk(piece).expect("it accepts the upload");
+            connection.send_chunk(piece).expect("the node accepts the upload");
         }
-        connection.send_chunk(b"").expect("it accepts the upload");
-        let response = connection.receive("PUT").expect("it answers");
+        connection.send_chunk(b"").expect("the node accepts the upload");
+        let response = connection.receive("PUT").expect("a response");
         assert_eq!(response.status, 201, "{}", response.text());
 
         let mut connection = Connection::to(ports[read_at]);
-        let read = connection.call(&Request::get("/kv/large")).expect("it answers");
+        let read = connection.call(&Request::get("/kv/large")).expect("a response");
         assert_eq!(read.status, 200, "{}", read.text());
         assert!(
             read.body == value,
@@ -75,7 +75,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     cluster.start_all();
     cluster.wait_leader();
     let mut connection = Connection::to(ports[written_at]);
-    let read = connection.call(&Request::get("/kv/large")).expect("it answers");
+    let read = connection.call(&Request::get("/kv/large")).expect("a response");
     assert!(read.body == value, "the value differs; {} of {} bytes", read.body.len(), value.len());
 }
 
@@ -89,21 +89,21 @@ fn a_larger_value_is_refused() {
         // With a Content-Length, the node refuses the request before it reads the body.
         let port = cluster.ports()[i];
         let mut connection = Connection::to(port);
-        let response = connection.call(&Request::put("/kv/large", &value)).expect("it answers");
+        let response = connection.call(&Request::put("/kv/large", &value)).expect("a response");
         assert_eq!(response.status, 413, "{}", response.text());
         assert_eq!(response.json()["outcome"], "not_applied", "{}", response.text());
 
         // Without a length, the node refuses the body at the limit. It may then close the
         // connection before the whole body is sent.
         let mut connection = Connection::to(port);
-        connection.begin_chunked_put("/kv/large?timeout=100s").expect("it listens");
+        connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
         let pieces = value.chunks(1 << 20).chain([&b""[..]]);
         for piece in pieces {
             if connection.send_chunk(piece).is_err() {
                 break;
             }
         }
-        let response = connection.receive("PUT").expect("it answers");
+        let response = connection.receive("PUT").expect("a response");
         assert_eq!(response.status, 413, "{}", response.text());
     }
     let absent = cluster.call(leader, &Request::get("/kv/large"));

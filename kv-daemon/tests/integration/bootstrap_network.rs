@@ -14,7 +14,7 @@ fn three_nodes_form_one_cluster_over_sockets() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let listeners = listeners(3);
     let ports: Vec<u16> =
-        listeners.iter().map(|l| l.local_addr().expect("it is bound").port()).collect();
+        listeners.iter().map(|l| l.local_addr().expect("a bound port").port()).collect();
     let origin = Instant::now();
     let now = move || Time(origin.elapsed().as_nanos() as u64);
     let mut tasks = Vec::new();
@@ -22,7 +22,7 @@ fn three_nodes_form_one_cluster_over_sockets() {
         // Each list of peers has all nodes, including the node itself, under one of two host names.
         let peer_spec = |(n, port): (usize, &u16)| {
             let host = if n == at { "127.0.0.1" } else { "localhost" };
-            format!("{host}:{port}").parse::<PeerSpec>().expect("it is host:port")
+            format!("{host}:{port}").parse::<PeerSpec>().expect("a valid host:port")
         };
         let peers = ports.iter().enumerate().map(peer_spec).collect();
         let me = Identity {
@@ -53,7 +53,7 @@ fn three_nodes_form_one_cluster_over_sockets() {
 fn a_node_without_a_cluster_answers_only_hello() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let listener = listeners(1).remove(0);
-    let address = format!("localhost:{}", listener.local_addr().expect("it is bound").port());
+    let address = format!("localhost:{}", listener.local_addr().expect("a bound port").port());
     let expected = peers::hello_of(NodeId(1), &address);
     let answer = expected.clone();
     peers::serve(&runtime, listener, Endpoints::new(move || answer.clone()));
@@ -70,7 +70,7 @@ fn a_node_without_a_cluster_answers_only_hello() {
 fn an_invalid_hello_and_a_refused_connection_are_different_errors() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let listener = listeners(1).remove(0);
-    let address = format!("localhost:{}", listener.local_addr().expect("it is bound").port());
+    let address = format!("localhost:{}", listener.local_addr().expect("a bound port").port());
     let server = std::thread::spawn(move || {
         use std::io::{Read, Write};
         let (mut stream, _) = listener.accept().expect("a request arrives");

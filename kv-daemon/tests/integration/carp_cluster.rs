@@ -1,5 +1,6 @@
-//! Clusters of one node each that share a shard map, as real processes: forwarding and redirects,
-//! lists over all clusters, how a map spreads, and which maps are refused.
+//! Single-node clusters that share a shard map (which assigns keys to clusters), run as real
+//! processes. The tests cover forwarding and redirects, lists over all clusters, how a map spreads,
+//! and which maps are refused.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -182,13 +183,14 @@ fn every_cluster_answers_requests_for_all_keys() {
     assert_eq!(clusters.call("a", &create).status, 201, "{of_b}");
 }
 
-/// The other cluster has received the write, so nobody knows whether it will apply it.
+/// A write that was forwarded to a frozen cluster times out with an unknown outcome, because that
+/// cluster may still apply the write.
 #[test]
 fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
     let mut clusters = Clusters::start(&["a", "b"]);
     let of_b = path(&key_of(&clusters.shard_map("a"), "b"));
-    clusters.nodes.get_mut("b").expect("it runs").freeze();
-    // On a busy machine, the time may be over before the request is forwarded. Then try again.
+    clusters.nodes.get_mut("b").expect("cluster b is running").freeze();
+    // On a busy machine, the timeout may expire before the request is forwarded. Then try again.
     wait_for("b has the write", || {
         let write = clusters.call("a", &Request::put(&format!("{of_b}?timeout=200ms"), b"v"));
         (write.json()["outcome"] == "unknown").then(|| assert_problem(&write, 504, "deadline"))
@@ -253,12 +255,12 @@ fn a_list_over_all_clusters_is_complete_and_in_order() {
     let found: Vec<&str> =
         page["items"].as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap()).collect();
     assert_eq!(found, wanted[13..20]);
-    // The largest number of hops that a header can name changes nothing.
+    // The request also succeeds with the maximum hop count in `KV-Forwarded`.
     let count = Request::get("/kv?scatter&count").with(&["KV-Forwarded: 255"]);
     assert_eq!(clusters.call("c", &count).json()["count"], 100);
 
-    // If a cluster is down, the request fails and names it, instead of returning an incomplete
-    // list.
+    // If a cluster is down, the request fails and names that cluster, instead of returning an
+    // incomplete list.
     clusters.stop("b");
     let failed = clusters.get("a", "/kv?scatter&keys").unwrap();
     let body = assert_problem(&failed, 503, "unreachable");
@@ -270,7 +272,8 @@ fn a_list_over_all_clusters_is_complete_and_in_order() {
     assert_eq!(clusters.call("a", &Request::put(&path(&key_of(&map, "c")), b"x")).status, 200);
 }
 
-/// Otherwise the share of one cluster looks like the whole store.
+/// A list that covers only one of several clusters names that cluster, so that a client does not
+/// mistake the list for the whole store.
 #[test]
 fn a_list_of_one_of_several_clusters_names_it() {
     let (two, one) = (Clusters::start(&["a", "b"]), Clusters::start(&["a"]));
@@ -284,7 +287,8 @@ fn a_list_of_one_of_several_clusters_names_it() {
     }
 }
 
-/// A cluster without a map accepts any key, so a list would contain keys that belong elsewhere.
+/// A list over all clusters fails while one cluster has no map. Such a cluster accepts any key, so
+/// the list could contain keys that belong elsewhere.
 #[test]
 fn a_list_over_all_clusters_fails_while_one_of_them_has_no_map() {
     let mut clusters = Clusters::prepare(&["a", "b"]);
@@ -350,7 +354,8 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
         assert_eq!(clusters.shard_map("a"), before, "{why}");
     }
 
-    // A map that takes slots with keys away is refused with the number of keys.
+    // A map that moves non-empty slots to another cluster is refused, and the error gives the
+    // number of keys in those slots.
     let drained = {
         let mut map = before.clone();
         map.apply_plan(&before.plan(Change::Drain(id("a"))).unwrap()).unwrap();
@@ -364,8 +369,9 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
     let refused = assert_problem(&clusters.put_map("b", &drained), 409, "map-refused");
     assert!(refused["detail"].as_str().unwrap().starts_with("Cluster a refuses"), "{refused}");
 
-    // The other clusters are not asked about a map file. So `b` accepts that map, and `a` keeps the
-    // old one. `b` forwards requests for the slots that `a` has not released.
+    // A node that loads a map from a file does not ask the other clusters first. So `b` accepts
+    // that map, and `a` keeps the old map. `b` forwards requests for the slots that `a` has not
+    // released.
     fs::write(&clusters.map_file, &drained).unwrap();
     clusters.stop("b");
     clusters.start_node("b");
@@ -403,8 +409,8 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     }
     assert_eq!(clusters.put_map("a", &first).json(), json!({"epoch": 1, "changed": false}));
 
-    // Install a map with one more member in one cluster. It spreads to the others, and the new
-    // member serves its slots when they have released them.
+    // Install a map with one more member in one cluster. The map spreads to the other clusters, and
+    // the new member serves its slots once the old owners have released them.
     let second = clusters.short_map(2, &["a", "b", "c"]).to_string();
     assert_eq!(clusters.put_map("a", &second).json()["epoch"], 2);
     let table = clusters.shard_map("a").to_json();

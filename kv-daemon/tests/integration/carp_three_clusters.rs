@@ -2,9 +2,9 @@
 //! read and written through any node, invalid maps are refused, and a killed leader does not
 //! disturb the other clusters.
 //!
-//! `KEYS=100000 cargo test --release -p kv-daemon --test integration carp_three_clusters -- --nocapture` writes
-//! that many keys, checks that the share of each cluster is correct within 2 %, and prints times
-//! and shares.
+//! `KEYS=100000 cargo test --release -p kv-daemon --test integration carp_three_clusters --
+//! --nocapture` writes that many keys, checks that the share of each cluster is correct within 2 %,
+//! and prints times and shares.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -305,8 +305,8 @@ fn bad_maps_and_misdirected_requests_are_refused() {
     transactions_belong_to_one_cluster(&clusters, &first_map);
 }
 
-/// A transaction is forwarded to the cluster that owns all its keys. Keys with the same tag belong
-/// together; others are refused if they do not.
+/// A transaction is forwarded to the cluster that owns all its keys. Keys with the same `{tag}`
+/// always have the same owner. A transaction whose keys have different owners is refused.
 fn transactions_belong_to_one_cluster(clusters: &ThreeClusters, map: &ShardMap) {
     let txn = |port: u16, operations: Value| {
         let body = json!({"success": operations}).to_string();
@@ -356,7 +356,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Writes keys until it is stopped. After a failure it continues with the next node.
+    /// Writes keys until `stop` is set. After a failure, switches to the next node.
     fn write(self, map: &ShardMap, ports: [u16; 3], stop: &AtomicBool) -> Vec<WriteRecord> {
         let mut connections = Connections::new(TIMEOUT);
         let (mut log, mut node) = (Vec::new(), self.number);
@@ -386,8 +386,8 @@ impl Writer {
 enum OtherClusters {
     /// There were no errors, and their leaders have not changed.
     Untouched,
-    /// One of them elected a new leader too. On an overloaded machine that can be unrelated to the
-    /// kill.
+    /// One of these clusters elected a new leader too. On an overloaded machine that can be
+    /// unrelated to the kill.
     Elected,
 }
 
@@ -409,9 +409,9 @@ fn kill_a_leader() -> OtherClusters {
     let ports = |cluster| [0, 1, 2].map(|node| clusters.port(cluster, node));
     let before: Vec<(u64, String)> = (0..3).map(|cluster| clusters.leader_of(cluster)).collect();
 
-    // Write the keys of each cluster through its own nodes and through those of the others. Only
-    // the keys of the victim are written through the victim, because clients of the killed node see
-    // errors for all keys.
+    // Write the keys of each cluster through its own nodes and through those of the others. The
+    // victim (the cluster whose leader is killed) is sent only its own keys, because clients of the
+    // killed node see errors for all keys.
     let pairs = (0..3).flat_map(|owner| (0..3).map(move |through| (owner, through)));
     let pairs = pairs.filter(|(owner, through)| *through != victim || *owner == victim);
     let writers: Vec<Writer> = pairs

@@ -63,7 +63,8 @@ fn bench_counts_what_the_server_did() {
     let ran = kv(&args).json();
     assert_eq!(keys_below(&daemon, "bench/"), 70);
     assert_eq!((&ran["missing"], &ran["writes"]["requests"]), (&0.into(), &0.into()));
-    // At 200 requests per second, 60 are due in 0.3 s. Each of them is answered or not started.
+    // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or counted
+    // as not started.
     let (reads, not_started) = (ran["reads"]["requests"].as_u64(), ran["not_started"].as_u64());
     assert_eq!(reads.unwrap() + not_started.unwrap(), 60, "{ran}");
 }

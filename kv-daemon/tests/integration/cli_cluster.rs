@@ -1,5 +1,5 @@
-//! What `kv` tells an operator about a cluster with a problem: a member that is dead, paused or removed,
-//! a wrong name, a leader that is lost in the middle of a change.
+//! What `kv` tells an operator about a cluster with a problem: a member that is dead, paused or
+//! removed, a wrong name, a leader that is lost in the middle of a change.
 
 use crate::support::cluster::Cluster;
 use crate::support::kv::{KvOutput, kv};
@@ -10,13 +10,14 @@ fn kv_at(cluster: &Cluster, at: usize, args: &[&str]) -> KvOutput {
     kv(&[&["-p", &cluster.ports()[at].to_string()], args].concat())
 }
 
-/// The line about a node. Its fields are separated by tabs.
+/// The tab-separated fields of the output line about the node `name`.
 fn line<'a>(output: &'a KvOutput, name: &str) -> Option<Vec<&'a str>> {
     let lines = output.text().lines().map(|line| line.split('\t').collect::<Vec<_>>());
     lines.into_iter().find(|fields| fields.contains(&name))
 }
 
-/// All three commands once showed a dead member as it was before, with exit code 0.
+/// Regression: `cluster-status`, `member list` and `health` used to show the last known state of a
+/// dead member, with exit code 0.
 #[test]
 fn a_member_that_does_not_answer_is_reported() {
     let mut cluster = Cluster::start(3, &[]);
@@ -48,7 +49,8 @@ fn a_member_that_does_not_answer_is_reported() {
     }
 }
 
-/// It once said that there is no leader, and showed the members as they were before its removal.
+/// Regression: a removed node used to report that there is no leader, and to show the membership
+/// from before its removal.
 #[test]
 fn a_removed_node_says_so_to_its_clients() {
     let mut cluster = Cluster::start(3, &[]);
@@ -74,7 +76,7 @@ fn a_removed_node_says_so_to_its_clients() {
     }
 }
 
-/// The typo once succeeded silently.
+/// Regression: a command with a mistyped member name used to succeed silently.
 #[test]
 fn a_wrong_name_is_answered_with_the_names_of_the_members() {
     let cluster = Cluster::start(3, &[]);
@@ -85,7 +87,7 @@ fn a_wrong_name_is_answered_with_the_names_of_the_members() {
     }
 }
 
-/// A transfer to the leader itself once said that another node leads now.
+/// Regression: a transfer to the current leader used to report that another node leads now.
 #[test]
 fn a_transfer_names_the_new_leader() {
     let mut cluster = Cluster::start(3, &[]);
@@ -98,7 +100,8 @@ fn a_transfer_names_the_new_leader() {
     assert_eq!((moved.code, moved.err), (Some(0), format!("{other} leads now\n")));
 }
 
-/// The messages were once those for keys: "Read the key".
+/// Regression: a membership change with an unknown outcome used to print the advice meant for
+/// writes of keys ("Read the key").
 #[test]
 fn a_change_whose_leader_is_lost_has_a_text_of_its_own() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "5s"]);

@@ -75,7 +75,7 @@ fn json_has_stable_fields() {
     assert_eq!(empty, json!({"items": [], "count": 0, "more": false}));
 }
 
-/// The server refuses to delete so many in one step.
+/// `kv delete --prefix` deletes more keys than the server will delete in one request.
 #[test]
 fn any_number_of_keys_with_a_prefix_is_deleted() {
     let node = Node::start();
@@ -153,12 +153,13 @@ fn each_outcome_has_its_exit_code() {
     let unknown = kv(&["-p", &port, "--timeout", "500ms", "put", "breaks", "v"]);
     assert_eq!(unknown.code, Some(6), "{unknown:?}");
     assert!(unknown.err.contains("may have been applied"), "{unknown:?}");
-    assert!(1 < fake.requests("/kv/breaks").len(), "it is repeated, with an Idempotency-Key");
+    assert!(1 < fake.requests("/kv/breaks").len(), "the put is retried with an Idempotency-Key");
     assert_eq!(kv(&["-p", &port, "put", "denied", "v"]).code, Some(7));
-    assert_eq!(kv(&["-p", &port, "put", "foreign", "v"]).code, Some(6), "it may be applied");
+    assert_eq!(kv(&["-p", &port, "put", "foreign", "v"]).code, Some(6), "the outcome is unknown");
 }
 
-/// It ended when no server was available for `--timeout`, though the lease could live much longer.
+/// Regression: `kv lease keepalive` used to exit when no server was available for `--timeout`,
+/// although the lease could live much longer.
 #[test]
 fn a_lease_is_renewed_until_it_has_ended() {
     let fake = FakeServer::start(|request, earlier| match request.path() {
@@ -256,7 +257,8 @@ fn a_list_ends_when_nobody_reads_it() {
     assert_eq!(endless.requests("/kv").len(), 1);
 }
 
-/// Otherwise clap would call them typos of something else.
+/// Commands and flags of other systems (`set`, `--endpoints`) get a hint that names the `kv`
+/// equivalent. Without the hint, clap would treat them as typos of something else.
 #[test]
 fn words_from_other_systems_are_explained() {
     for (args, name) in [
@@ -387,7 +389,8 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     at_a(&["carp", "plan", "drain", "a", "--out", &other]);
     refused(&other, "holds 1 key ");
 
-    // Another cluster is asked first: its keys would be lost to everyone but itself.
+    // `a` first asks `b`, which refuses the map: the key that `b` still holds would become
+    // unreachable through other clusters.
     let key_of_b = (0..).map(|n| format!("key{n}")).find(|key| route(key) == "b").unwrap();
     assert_eq!(at_a(&["put", &key_of_b, "v"]).code, Some(0));
     at_a(&["carp", "plan", "drain", "b", "--out", &other]);
@@ -405,7 +408,8 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     assert!(partial.err.contains("c: ") && partial.err.contains(&gone), "{partial:?}");
 }
 
-/// The published example of the draft (Wessels, Web Caching, appendix C).
+/// `kv carp draft` implements the CARP Internet-Draft. This test checks the published example
+/// (Wessels, Web Caching, appendix C).
 #[test]
 fn the_draft_is_computed_bit_for_bit() {
     let key = "http://www.example.com/";

@@ -106,7 +106,7 @@ fn several_clusters_serve_every_key_at_every_node() {
     assert!(here(&["--timeout", "1ms", "health"]).contains("http://127.0.0.1:8001"));
 }
 
-/// The process id in the file may belong to another process by now.
+/// `kv dev down` does not kill an unrelated process that has reused a process id from `dev.json`.
 #[test]
 fn another_process_with_the_same_id_is_left_alone() {
     let dir = DevDir::new();

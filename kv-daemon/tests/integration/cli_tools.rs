@@ -47,13 +47,13 @@ fn replicas_are_compared_and_troubles_found() {
     }
 }
 
-/// It deleted the keys of an earlier `kv bench` too.
+/// Regression: `kv check perf` used to delete the keys of an earlier `kv bench` too.
 #[test]
 fn a_speed_check_leaves_other_keys_alone() {
     let node = OneNode::start("");
     node.put("/kv/bench/0000000007", b"1");
     let checked = kv(&["-p", &node.port().to_string(), "check", "perf", "--format", "json"]);
-    // The machine of the test may be slow.
+    // Exit code 8 (the check failed) is accepted, because the test machine may be slow.
     assert!([Some(0), Some(8)].contains(&checked.code), "{checked:?}");
     let left = kv(&["-p", &node.port().to_string(), "list", "--keys"]);
     assert_eq!(left.text(), "bench/0000000007\n");

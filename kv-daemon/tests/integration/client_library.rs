@@ -57,7 +57,8 @@ async fn a_write_with_unknown_outcome_is_never_sent_twice() {
     assert_eq!(reports_unknown.requests("/kv/k").len(), 1);
 }
 
-/// With `repeat_writes`, all attempts have the same key, by which the servers recognize the write.
+/// With `repeat_writes`, all attempts carry the same `Idempotency-Key`, by which the servers
+/// recognize the write.
 #[tokio::test]
 async fn a_write_with_an_idempotency_key_is_repeated() {
     let closes = FakeServer::start(|_, _| Reaction::Close);
@@ -87,7 +88,8 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
     assert!(matches!(error, Error::OutcomeUnknown(_)), "{error:?}");
 }
 
-/// Otherwise one busy client could keep all others from writing.
+/// If the server has no room to store another answer, the client retries without an
+/// `Idempotency-Key`. Otherwise one busy client could keep all other clients from writing.
 #[tokio::test]
 async fn a_write_does_without_an_idempotency_key_if_there_is_no_room_for_its_answer() {
     let server = FakeServer::start(|_, earlier| match earlier {
@@ -187,7 +189,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// A map of two clusters with one server each, and a key that the first one owns.
+/// A map of two clusters with one server each, and a key that cluster `a` owns.
 fn map_of_two(a: &str, b: &str) -> (ShardMap, String) {
     let members =
         vec![Member::new(id("a"), vec![a.to_owned()]), Member::new(id("b"), vec![b.to_owned()])];
@@ -317,7 +319,7 @@ async fn an_answer_with_a_larger_epoch_makes_the_client_fetch_the_map() {
     assert_eq!(b.requests(&path)[0].header("carp-epoch"), "2");
 }
 
-/// One cluster has no map, for example because it is new. The other clusters may have one.
+/// If one cluster has no map, for example because it is new, the client asks the other clusters.
 #[tokio::test]
 async fn a_cluster_without_a_map_does_not_hide_a_newer_one() {
     let new = FakeServer::start(|_, earlier| match earlier {
@@ -363,8 +365,7 @@ async fn if_the_owner_does_not_answer_a_newer_map_is_fetched() {
     assert_eq!(a.requests(&format!("/kv/{key}"))[0].header("carp-epoch"), "2");
 }
 
-/// The connection is not encrypted, so it must not be used for an `https://` URL of the same
-/// server.
+/// An unencrypted connection must not be reused for an `https://` URL of the same server.
 #[tokio::test]
 async fn a_connection_is_only_reused_for_the_same_url() {
     let server = FakeServer::start(|_, _| put_answer());
@@ -375,7 +376,7 @@ async fn a_connection_is_only_reused_for_the_same_url() {
     assert!(server.requests("/secret").is_empty());
 }
 
-/// The other clusters of the shard map have other keys.
+/// A failed backup is not retried at another cluster of the shard map, which holds different keys.
 #[tokio::test]
 async fn a_backup_comes_only_from_the_given_servers() {
     let b = FakeServer::start(|_, _| answer(200, "the keys of b"));
@@ -403,8 +404,8 @@ async fn the_name_of_a_member_is_encoded() {
     assert_eq!(server.requests("/cluster/nodes/node%204").len(), 1);
 }
 
-/// A node that has just started does not have the map yet. Its answers name its cluster if there
-/// are others.
+/// A node that has just started cannot return the map yet, but its answers name its cluster if
+/// there are several clusters. The client then repeats the request with `scatter=true`.
 #[tokio::test]
 async fn all_clusters_are_asked_even_if_the_map_is_not_known() {
     let server = FakeServer::start(|request, _| {

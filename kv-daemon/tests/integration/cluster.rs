@@ -22,7 +22,7 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
         cluster.daemon(i).wait_alive();
     }
     cluster.wait_leader();
-    // A node warns that it is waiting only after some seconds, so normally never.
+    // A node warns that it is waiting only after a few seconds, so normally there is no warning.
     let warnings_max = begin.elapsed().as_secs() / 3;
     for i in 0..3 {
         let log = cluster.daemon(i).stderr();
@@ -35,11 +35,11 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
             assert_eq!(cluster.get(reader, &key), value.as_bytes(), "read at node{}", reader + 1);
         }
     }
-    let ids: Vec<_> = (0..3).map(|i| cluster.health(i).expect("it runs").cluster).collect();
+    let ids: Vec<_> = (0..3).map(|i| cluster.health(i).expect("the node runs").cluster).collect();
     assert!(ids[0].is_some() && ids.iter().all(|id| *id == ids[0]), "one cluster id: {ids:?}");
 }
 
-/// The followers are killed one after the other.
+/// The reported failure tolerance drops as the followers are killed one after the other.
 #[test]
 fn the_status_says_how_many_more_nodes_may_fail() {
     let mut cluster = Cluster::start(3, &[]);
@@ -64,7 +64,7 @@ fn the_status_says_how_many_more_nodes_may_fail() {
 fn a_restarted_cluster_keeps_its_data() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    let before = cluster.health(0).expect("it runs");
+    let before = cluster.health(0).expect("the node runs");
     for i in 0..3 {
         cluster.stop(i);
     }
@@ -77,7 +77,7 @@ fn a_restarted_cluster_keeps_its_data() {
     cluster.wait_leader();
     cluster.wait_caught_up(0);
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-    let after = cluster.health(0).expect("it runs");
+    let after = cluster.health(0).expect("the node runs");
     assert_eq!(before.cluster, after.cluster);
     assert!(before.term < after.term, "the term must grow: {before:?}, {after:?}");
 }
@@ -120,7 +120,7 @@ fn a_first_start_names_the_missing_node() {
 #[test]
 fn different_peer_lists_are_reported_with_the_flag_to_correct() {
     let mut cluster = Cluster::prepare(3, &[]);
-    // The list of the first node lacks the third node. The list of the second one has it.
+    // The third node is missing from the first node's `--peers`, but not from the second node's.
     cluster.setup(0).peers.pop();
     cluster.start_all();
     let ports = cluster.ports();
@@ -179,7 +179,7 @@ fn a_single_node_can_restart_at_another_port() {
     cluster.start_node(0);
     cluster.wait_leader();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-    let health = cluster.daemon(0).health().expect("it runs");
+    let health = cluster.daemon(0).health().expect("the node runs");
     let url = format!("http://127.0.0.1:{port}");
     assert_eq!(health["leader_url"].as_str(), Some(url.as_str()));
 }
@@ -200,13 +200,15 @@ fn a_single_node_keeps_its_data_when_it_is_started_with_peers() {
     daemon.wait_log("--peers only helps to find members that have moved");
 }
 
-/// pitfall 15: a node that lost its disk is a new node. It has no vote until the cluster has added it.
+/// Pitfall 15 of `docs/raft.md`: a node that lost its disk is a new node. It has no vote until the
+/// cluster has added it.
 #[test]
 fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
-    // With another member down, the cluster has no majority. The fresh node must not provide it.
+    // With another member down, the cluster has no majority. The fresh node must not count towards
+    // a majority.
     cluster.kill(1);
     cluster.kill(2);
     std::fs::remove_dir_all(cluster.setup(2).data.clone()).expect("the data of a stopped node");
@@ -217,18 +219,18 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     assert_eq!((health.http, health.role.as_str()), (503, "forming"));
     let refused = cluster.call(0, &Request::put("/kv/shape?timeout=1500ms", b"red"));
     assert!(matches!(refused.status, 503 | 504), "{} {}", refused.status, refused.text());
-    let fresh = cluster.health(2).expect("it runs");
+    let fresh = cluster.health(2).expect("the node runs");
     assert_eq!(fresh.role, "forming", "{fresh:?}");
-    assert_eq!(fresh.term, 0, "it took part in no election: {fresh:?}");
+    assert_eq!(fresh.term, 0, "the node took part in no election: {fresh:?}");
 
-    // With a majority of the old members, the leader adds it in place of the lost one.
+    // With a majority of the old members, the leader adds the fresh node in place of the lost node.
     cluster.start_node(1);
     cluster.daemon(2).wait_ready();
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }
 
-/// For its first 1.5 s, a new node listens for a cluster that expects it. The request that it suggests to try
-/// once failed during that time.
+/// For its first 1.5 s, a new node listens for a cluster that expects it. Regression: the example
+/// request that the node prints used to fail during that time.
 #[test]
 fn the_first_request_to_a_new_node_is_served() {
     let sandbox = Sandbox::new();
@@ -238,7 +240,7 @@ fn the_first_request_to_a_new_node_is_served() {
     daemon.wait_alive();
     let put = daemon.call(&Request::put("/kv/color", b"blue")).expect("an answer");
     assert_eq!(put.status, 201, "{}", put.text());
-    wait_until("it prints a request to try", || daemon.stdout().contains("try: curl"));
+    wait_until("the node prints a request to try", || daemon.stdout().contains("try: curl"));
 }
 
 #[test]
@@ -295,13 +297,13 @@ fn a_node_that_missed_much_of_the_log_receives_a_snapshot() {
     assert_eq!(cluster.get(follower, "/kv/early?consistency=stale"), b"one");
     assert_eq!(cluster.get(follower, "/kv/late?consistency=stale"), b"two");
     assert_eq!(cluster.get(follower, "/kv/big/7?consistency=stale"), value);
-    let installed = wait_for("its status has a snapshot index", || {
+    let installed = wait_for("the follower reports a snapshot index", || {
         let status = cluster.call(follower, &Request::get("/cluster/status"));
         status.json()["snapshot_index"].as_u64()
     });
-    assert!(100 < installed, "it received the log, not a snapshot: {installed}");
+    assert!(100 < installed, "the follower received the log, not a snapshot: {installed}");
 
-    // The received snapshot is on its own disk.
+    // The follower has stored the received snapshot on disk, so the data survives a restart.
     cluster.kill(follower);
     cluster.start_node(follower);
     cluster.wait_caught_up(follower);

@@ -1,8 +1,9 @@
-//! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the file
-//! and the offset, and changes nothing on disk. A member of a cluster is replaced by a new node, which
-//! starts beside the damaged data. A torn write at the end is removed and the node starts.
+//! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the
+//! file and the offset, and changes nothing on disk. A member of a cluster is replaced by a new
+//! node, which starts beside the damaged data. A torn write at the end is removed and the node
+//! starts.
 //!
-//! `docs/disk-format.md` describes the format.
+//! `docs/disk-format.md` describes the format. The numbered pitfalls are listed in `docs/raft.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +34,7 @@ fn setup_after_kill(sandbox: &Sandbox) -> Setup {
 }
 
 /// Checks that the node exits with code 13, names the file and an offset near the damage, and
-/// changes nothing on disk. Starts it twice, because the second start must do the same.
+/// changes nothing on disk. Starts the node twice, because the second start must do the same.
 fn assert_reports_damage(setup: &Setup, damaged: &FilePosition) {
     let before = contents(&setup.data);
     for attempt in 1..=2 {
@@ -71,8 +72,8 @@ fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
     assert_eq!(daemon.read("/kv/second"), Some(value(2)), "the node must start after the repair");
 }
 
-/// The last record was acknowledged as well. All its sectors were written, so this cannot be a torn
-/// write.
+/// A flipped bit in the last record is damage too: all sectors of the record were written, so it
+/// cannot be a torn write.
 #[test]
 fn pitfall_49_a_flipped_bit_in_the_last_record_is_damage() {
     let sandbox = Sandbox::new();
@@ -91,7 +92,8 @@ fn pitfall_49_a_sector_zeroed_in_the_middle_is_damage() {
     assert_reports_damage(&setup, &damaged);
 }
 
-/// For example after an incomplete copy of the directory, or a bad repair of the file system.
+/// A truncated log is reported as damage. Possible causes are an incomplete copy of the directory
+/// or a bad repair of the file system.
 #[test]
 fn pitfall_49_a_log_cut_short_inside_acknowledged_bytes_is_damage() {
     let sandbox = Sandbox::new();
@@ -131,7 +133,8 @@ fn a_flipped_bit_in_the_identity_is_damage() {
     assert!(daemon.stderr().contains("META"), "the file is not named: {}", daemon.stderr());
 }
 
-/// The link may lead to another disk, so nothing can be put beside the data.
+/// If the data directory is a symlink, the node exits instead of being replaced. The link may lead
+/// to another disk, so the replacement directory cannot be created next to the damaged data.
 #[test]
 fn damaged_data_behind_a_link_is_not_replaced() {
     let sandbox = Sandbox::new();
@@ -189,7 +192,7 @@ fn damage(cluster: &mut Cluster, i: usize) -> FilePosition {
     damaged
 }
 
-/// Where the new node has its data until the cluster admits it.
+/// The directory in which the replacement node keeps its data until the cluster admits the node.
 fn replacement(data: &Path) -> PathBuf {
     PathBuf::from(format!("{}.replacement", data.display()))
 }
@@ -197,14 +200,14 @@ fn replacement(data: &Path) -> PathBuf {
 /// The directories with the damaged data of a node that was replaced.
 fn kept(data: &Path) -> Vec<PathBuf> {
     let prefix = format!("{}.damaged-", data.display());
-    let entries = fs::read_dir(data.parent().expect("it is in the sandbox")).expect("a directory");
+    let entries = fs::read_dir(data.parent().expect("a parent directory")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.display().to_string().starts_with(&prefix)).collect()
 }
 
-/// All files of a directory, with their paths in it.
+/// All files of a directory, by their relative paths.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let inside = |path: PathBuf| path.strip_prefix(directory).expect("it is inside").to_owned();
+    let inside = |path: PathBuf| path.strip_prefix(directory).expect("a subpath").to_owned();
     contents(directory).into_iter().map(|(path, bytes)| (inside(path), bytes)).collect()
 }
 
@@ -215,7 +218,7 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     let data = cluster.setup(2).data.clone();
     let before = files(&data);
     cluster.start_all();
-    // It is ready only when it is a voter.
+    // The replacement node is ready only once it is a voter.
     cluster.daemon(2).wait_ready();
     let log = cluster.daemon(2).stderr();
     for part in ["is damaged at byte", "asks the cluster to take it in place", "is kept in"] {
@@ -226,7 +229,7 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     assert!(files(&kept[0]) == before, "the damaged data was changed");
     assert!(!replacement(&data).exists());
 
-    // Now its vote and its data count.
+    // With another node down, the cluster depends on the vote and the data of the new node.
     cluster.kill(0);
     cluster.wait_leader();
     for salt in 1..=3 {
@@ -234,7 +237,8 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     }
     cluster.start_node(0);
 
-    // As if the process had died before it renamed the first directory, or the second one.
+    // The replacement ends with two renames: the damaged directory is moved aside, and the new
+    // directory takes its place. Simulate a crash before each rename.
     for renamed in [0, 1] {
         cluster.kill(2);
         fs::rename(&data, replacement(&data)).expect("the node is stopped");
@@ -248,7 +252,8 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     }
 }
 
-/// The first node of a cluster is often started without `--peers`. But the others call it.
+/// The first node of a cluster is often started without `--peers`. When its data is damaged, it
+/// still finds its cluster, because the other members contact it.
 #[test]
 fn a_damaged_node_without_peers_is_found_by_its_cluster() {
     let mut cluster = stopped_cluster();
@@ -260,7 +265,8 @@ fn a_damaged_node_without_peers_is_found_by_its_cluster() {
     assert_eq!(cluster.get(0, "/kv/2"), value(2));
 }
 
-/// A power failure has damaged two of three nodes. Together they would be a majority, but without data.
+/// A power failure has damaged two of three nodes. Their two empty replacements would be a
+/// majority, but must not form a cluster.
 #[test]
 fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     let mut cluster = stopped_cluster();
@@ -288,7 +294,8 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     assert!(data.clone().map(|data| files(&data)) == before, "the damaged data was changed");
     assert!(data.iter().all(|data| kept(data).is_empty()), "a directory was renamed");
 
-    // If one of them can be repaired, there is a majority again, and it replaces the other one.
+    // Once one damaged node is repaired, there is a majority again, and the other damaged node is
+    // replaced.
     cluster.kill(0);
     repairable.flip();
     cluster.start_node(0);

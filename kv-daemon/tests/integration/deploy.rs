@@ -1,5 +1,6 @@
-//! The files in `deploy/`, with which people install the server: their settings are valid, the metrics that they
-//! name exist, and the Debian package works. No test runs containers or Kubernetes.
+//! The files in `deploy/`, with which people install the server: their settings are valid, the
+//! metrics that they name exist, and the Debian package works. No test runs containers or
+//! Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,7 +23,8 @@ fn read(name: &str) -> String {
     fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Runs a program that may be missing. Then it prints that, and returns `None`.
+/// Runs a program that may be missing. If the program is not installed, prints a note and returns
+/// `None`.
 fn run_if_installed(program: &str, args: &[&str]) -> Option<Output> {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     if output.is_err() {
@@ -55,7 +57,7 @@ fn the_settings_of_the_systemd_unit_are_valid() {
     let alone = "the settings are fine: node-8001 at 127.0.0.1:8001, alone, data in /var/lib/kv-daemon/node";
     assert_eq!(check(&defaults, ""), alone);
 
-    // The examples in the file are comments.
+    // The examples in `kv-daemon.env` are commented out, so uncomment them.
     let sandbox = Sandbox::new();
     let certificates = sandbox.path("certs").display().to_string();
     assert_eq!(kv(&["dev", "certs", &certificates]).code, Some(0));
@@ -122,7 +124,7 @@ fn the_health_check_of_the_image_asks_one_node() {
     let mut args = vec!["-p", &port];
     args.extend(command[1..].iter().map(String::as_str));
     assert_eq!(command[0], "kv");
-    // A busy machine can be too slow for its timeout.
+    // A busy machine can be too slow for the timeout of the health check, so retry.
     wait_until("the node is healthy", || kv(&args).code == Some(0));
     cluster.kill(leader);
     assert_eq!(kv(&args).code, Some(3));
@@ -218,7 +220,8 @@ fn the_debian_package_can_be_built_and_its_programs_run() {
     fs::write(&file, unit).unwrap();
     let args = ["verify", "--man=no", file.to_str().unwrap()];
     if let Some(output) = run_if_installed("systemd-analyze", &args) {
-        // It also reports what is wrong with other units of this machine.
+        // `systemd-analyze` also reports errors in other units of this machine; ignore those
+        // errors.
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(!errors.contains("kv-daemon"), "{errors}");
     }

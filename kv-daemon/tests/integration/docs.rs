@@ -193,7 +193,7 @@ struct Page {
 impl Drop for Page {
     fn drop(&mut self) {
         for server in &mut self.servers {
-            // The page itself may have stopped it.
+            // Ignore errors: a command of the page may already have stopped the server.
             let _ = server.kill();
             let _ = server.wait();
         }
@@ -263,7 +263,8 @@ impl Page {
         let start = Instant::now();
         while !fs::read_to_string(&log).unwrap().contains("://") {
             match child.try_wait().unwrap().map(|status| status.code()) {
-                // A server that the page has just stopped may still use the port or the directory.
+                // A server that the page has just stopped may still hold the port (exit code 10) or
+                // the directory (exit code 11), so try again.
                 Some(Some(10 | 11)) if start.elapsed() < TIMEOUT => child = spawn(),
                 Some(_) => break,
                 None => {}

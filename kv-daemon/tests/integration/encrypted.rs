@@ -1,5 +1,5 @@
-//! `--encryption-key-file`: nothing that clients write is readable on the disk, and every command that
-//! reads a data directory does so with the same file.
+//! `--encryption-key-file`: nothing that clients write is readable on the disk, and every command
+//! that reads a data directory needs the same key file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 
-/// In every value, so that it can be searched for on the disk.
+/// Text that every value contains, so that the tests can search the disk for it.
 const MARK: &str = "a value that nobody may read";
 
 fn key_file(sandbox: &Sandbox, name: &str, byte: u8) -> PathBuf {
     let path = sandbox.path(name);
-    fs::write(&path, [byte; 32]).expect("it can be written");
+    fs::write(&path, [byte; 32]).expect("the key file can be written");
     path
 }
 
@@ -33,7 +33,7 @@ fn assert_nothing_is_readable(data: &Path) {
     }
 }
 
-/// Checks that the node exits with code 12, says this, and changes nothing.
+/// Checks that the node exits with code 12, logs the text `part`, and changes nothing.
 fn assert_refuses(setup: &Setup, flags: Vec<String>, part: &str) {
     let before = contents(&setup.data);
     let (exit, daemon) = Setup { flags, ..setup.clone() }.run();
@@ -51,7 +51,7 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     let mut daemon = setup.start();
     daemon.wait_ready();
     daemon.put("/kv/color", MARK.as_bytes());
-    assert_eq!(daemon.call(&Request::post("/cluster/snapshot", b"")).expect("it runs").status, 200);
+    assert_eq!(daemon.call(&Request::post("/cluster/snapshot", b"")).expect("a reply").status, 200);
     daemon.put("/kv/color", MARK.as_bytes());
     daemon.kill();
     assert_nothing_is_readable(&setup.data);
@@ -59,7 +59,7 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     assert_refuses(&setup, Vec::new(), "is encrypted");
     let other = key_file(&sandbox, "other", 8);
     assert_refuses(&setup, flags(&other), "another secret");
-    fs::write(&other, [8; 31]).expect("it can be written");
+    fs::write(&other, [8; 31]).expect("the key file can be written");
     assert_refuses(&setup, flags(&other), "31 bytes");
     let open = Setup::new(sandbox.root(), "open", sandbox.port());
     open.start().wait_ready();
@@ -82,7 +82,7 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     assert_eq!(daemon.read("/kv/color").as_deref(), Some(MARK.as_bytes()));
 }
 
-/// The new node beside a damaged directory is encrypted too.
+/// The node that replaces a damaged node encrypts its new directory too.
 #[test]
 fn a_damaged_node_of_an_encrypted_cluster_takes_its_place_again() {
     let mut cluster = Cluster::prepare(3, &[]);
@@ -98,8 +98,8 @@ fn a_damaged_node_of_an_encrypted_cluster_takes_its_place_again() {
     cluster.kill_all();
 
     let data = cluster.setup(2).data.clone();
-    let log = fs::read_dir(data.join("wal")).expect("it has a log");
-    let log = log.map(|file| file.expect("an entry").path()).min().expect("it has a segment");
+    let log = fs::read_dir(data.join("wal")).expect("the node has a log");
+    let log = log.map(|file| file.expect("an entry").path()).min().expect("a log segment");
     FilePosition { file: log, offset: 100_000 }.flip();
     cluster.start_all();
     cluster.daemon(2).wait_ready();

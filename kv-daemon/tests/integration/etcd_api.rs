@@ -1,5 +1,5 @@
-//! What etcd's API does here that cannot be compared with etcd: tokens, members, several clusters,
-//! limits, and `kv --protocol grpc`.
+//! The parts of our etcd API that cannot be tested by comparison with a real etcd: tokens, members,
+//! several clusters, limits, and `kv --protocol grpc`.
 
 use std::fs;
 
@@ -26,17 +26,18 @@ fn every_method_checks_the_token() {
         });
     let node = OneNode::start(&format!("--auth-file {file}"));
     let (key, lease) = (json!({ "key": "YQ==" }), json!({ "ID": 7, "TTL": 99 }));
-    let hidden =
+    let nested_in_failure_branch =
         |kind: &str| json!({ "failure": [{ "request_txn": { "success": [{ kind: key }] } }] });
-    // Who is served: the reader, the writer, the admin, and the writer of other keys.
+    // The third column lists the accepted tokens: r = reader, w = writer, a = admin, o = writer
+    // that is limited to other keys (the prefix `log/`).
     for (paths, body, served) in [
         ("kv/range", &key, "rwa"),
         ("kv/range", &json!({ "key": base64("log/"), "range_end": "AA==" }), "rwa"),
         ("kv/range", &json!({ "key": base64("log/"), "range_end": base64("log0") }), "rwao"),
         ("kv/put kv/deleterange", &key, "wa"),
         ("kv/txn", &json!({ "compare": [key] }), "rwa"),
-        ("kv/txn", &hidden("request_range"), "rwa"),
-        ("kv/txn", &hidden("request_put"), "wa"),
+        ("kv/txn", &nested_in_failure_branch("request_range"), "rwa"),
+        ("kv/txn", &nested_in_failure_branch("request_put"), "wa"),
         ("lease/grant lease/keepalive", &lease, "wao"),
         ("kv/lease/revoke", &lease, "wa"),
         ("lease/leases", &lease, "rwa"),
@@ -77,7 +78,7 @@ fn every_method_checks_the_token() {
     ask(1, "lease/grant", lease);
     ask(1, "kv/put", json!({ "key": "YQ==", "lease": 7 }));
     let keys = |who| ask(who, "lease/timetolive", json!({ "ID": 7, "keys": true }))["keys"].take();
-    assert_eq!([keys(0), keys(3)], [json!(["YQ=="]), Value::Null], "each sees only its keys");
+    assert_eq!([keys(0), keys(3)], [json!(["YQ=="]), Value::Null], "a token sees only its keys");
     let login = |name| {
         post(node.port(), "auth/authenticate", json!({ "name": name, "password": tokens[3] }))
     };
@@ -114,7 +115,7 @@ fn members_are_changed_through_a_follower() {
     assert_eq!(added.unwrap()["isLearner"], true);
     assert_eq!(change("promote", member.clone()), Some(member.clone()));
     assert_eq!(change("update", member.clone()), Some(member.clone()));
-    wait_until("it leads", || {
+    wait_until("the re-added member is the leader", || {
         post(port, "maintenance/transfer-leadership", json!({ "targetID": member["ID"] }));
         post(port, "maintenance/status", json!({}))["leader"] == member["ID"]
     });

@@ -1,6 +1,7 @@
-//! The same random operations for etcd and for a node, over gRPC and as JSON. All answers, errors and
-//! events have to be equal, except for ids and times. The operations avoid the differences that
-//! `docs/etcd.md` lists. `SEED` and `OPERATIONS` choose others.
+//! Sends the same random operations to etcd and to one of our nodes, over gRPC and as JSON. All
+//! answers, errors and events have to be equal, except for ids and times. The operations avoid the
+//! differences that `docs/etcd.md` lists. The environment variables `SEED` and `OPERATIONS` set the
+//! seed and the number of operations.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +15,9 @@ use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
 use crate::support::random::Random;
 
-/// etcd keeps the order of equal items only when it sorts at most 12.
+/// At most 12 keys, because etcd's sort is stable only up to 12 items.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff"];
-/// The lease in transactions. It is never revoked.
+/// The id of the lease that puts in transactions use. This lease is never revoked.
 const LASTING_LEASE: i64 = 99;
 
 #[test]
@@ -104,7 +105,7 @@ fn ask(grpc: &Grpc, path: &str, request: Value) -> Value {
     }
 }
 
-/// Replaces ids and times, and sorts what etcd returns in any order.
+/// Replaces ids and times, and sorts the lists that etcd returns in no fixed order.
 fn comparable(mut json: Value) -> Value {
     let has_time_left = json.get("grantedTTL").is_some();
     for (name, value) in json.as_object_mut().unwrap() {
@@ -190,7 +191,8 @@ impl Operations {
         })
     }
 
-    /// A transaction either puts or deletes.
+    /// A random transaction. Its writes are all deletes if `deletes` is set, and all puts
+    /// otherwise.
     fn transaction(&mut self, depth: u32, deletes: bool) -> Value {
         let compare: Vec<Value> = (0..self.random.below(3)).map(|_| self.compare()).collect();
         let [success, failure] = [4, 3].map(|most| {

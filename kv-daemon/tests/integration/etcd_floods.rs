@@ -1,5 +1,5 @@
-//! Clients that misuse HTTP/2 and gRPC. The node refuses them, its memory stays bounded, and another
-//! client is served.
+//! Clients that misuse HTTP/2 and gRPC. The node refuses them, its memory stays bounded, and
+//! another client is served.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -30,10 +30,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The frames that begin a call, and send these bytes.
+/// The HTTP/2 frames that start a gRPC call and send `data`, without ending the stream.
 fn call(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
     let path = format!("/etcdserverpb.{method}");
-    // POST, http, the path and the content type, by their numbers in the table of HPACK.
+    // POST, http, the path and the content type, encoded with indexes into the HPACK static table.
     let headers =
         [&[0x83, 0x86, 4, path.len() as u8], path.as_bytes(), b"\x0f\x10\x10application/grpc"];
     [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()
@@ -48,7 +48,7 @@ fn flood(port: u16, frames: &[u8]) -> TcpStream {
     connection
 }
 
-/// The metric for memory exists only on Linux.
+/// Runs only on Linux, because the memory metric exists only there.
 #[cfg(target_os = "linux")]
 #[test]
 fn floods_take_no_more_memory_than_their_connection_may() {
@@ -82,7 +82,8 @@ fn floods_take_no_more_memory_than_their_connection_may() {
             .concat(),
         ),
         ("noise", (0..100_000).map(|_| random.next() as u8).collect()),
-        // These come last, because the memory that they free would hide the growth of the others.
+        // The remaining floods come last: they free much memory, which later floods would reuse
+        // without any visible growth.
         ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
         ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
         ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
@@ -156,7 +157,7 @@ fn a_connection_without_calls_is_closed() {
     let mut watch = grpc.watch(json!({ "key": "YQ==" }));
     let mut idle = flood(node.port(), &[]);
     idle.set_read_timeout(Some(TIMEOUT)).unwrap();
-    idle.read_to_end(&mut Vec::new()).expect("the node closes it");
+    idle.read_to_end(&mut Vec::new()).expect("the node closes the connection");
     grpc.put("a", b"1");
     assert_eq!(grpc.next(&mut watch).events.len(), 1);
 }

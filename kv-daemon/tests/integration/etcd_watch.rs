@@ -21,7 +21,7 @@ fn revisions(response: &WatchResponse) -> Vec<i64> {
 fn a_revision_is_only_split_into_fragments() {
     let node = OneNode::start("");
     let grpc = Grpc::to(node.port());
-    // A watch reads 1,000 changes at a time.
+    // A watch reads 1,000 changes at a time, so some of these revisions span several reads.
     let sizes = [1, 700, 700, 2500, 1];
     for size in sizes {
         let put = |n: usize| json!({ "request_put": { "key": base64(n.to_string()) } });
@@ -115,7 +115,7 @@ fn streams_end_when_there_is_no_leader() {
     let streams = [grpc.open("Lease/LeaseKeepAlive"), grpc.watch(json!({}))];
     let term = cluster.health(follower).unwrap().term;
     cluster.kill((follower + 2) % 3);
-    // A new watch outlasts an election, also if it begins in the middle of one.
+    // A new watch survives an election, even if the watch is created during the election.
     wait_until("there is a new leader", || {
         grpc.watch(json!({ "start_revision": 1 }));
         cluster.health(follower).is_some_and(|it| term < it.term && it.leader.is_some())

@@ -82,7 +82,8 @@ fn a_single_node_reports_its_cluster_and_refuses_transfers() {
     assert_eq!(transfer("").problem(), "no-voter");
 }
 
-/// The address was changed first, and the answer said that nothing was.
+/// Regression: a refused request used to change the address anyway, while its response said that
+/// nothing had changed.
 #[test]
 fn a_change_of_a_member_that_is_refused_changes_nothing() {
     let node = OneNode::start("");

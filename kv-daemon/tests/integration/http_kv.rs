@@ -248,7 +248,8 @@ fn lists_have_pages_and_filters() {
     assert_eq!(node.get("/kv?cursor=!").problem(), "invalid");
 }
 
-/// These writes continue on another thread than those of small values.
+/// `?ttl` and base64 also work for large values, which are handled on a different thread than small
+/// values.
 #[test]
 fn a_large_value_can_expire_or_come_in_base64() {
     let node = OneNode::start("");
@@ -348,7 +349,8 @@ fn reads_have_consistency_levels() {
     assert_eq!(node.get("/kv/a?stale&consistent").problem(), "invalid");
 }
 
-/// pitfall 37: a restarted single node applies the writes that it had acknowledged.
+/// Pitfall 37 of `docs/raft.md`: a restarted single node applies the writes that it had
+/// acknowledged.
 #[test]
 fn pitfall_37_what_was_acknowledged_is_there_after_a_restart() {
     let mut node = OneNode::start("");

@@ -58,7 +58,7 @@ fn a_key_expires_unless_it_is_written_again() {
     node.put("/kv/long", b"1");
     node.put("/kv/long?ttl=1h", b"2");
     let old = node.get("/kv/long?rev=2");
-    assert_eq!((old.text(), old.header("kv-ttl-ms")), ("1", ""), "it did not expire then");
+    assert_eq!((old.text(), old.header("kv-ttl-ms")), ("1", ""), "revision 2 had no TTL");
     assert_eq!(node.put("/kv/short?ttl=1s", b"1").status, 201);
     assert_eq!(node.put("/kv/kept?ttl=1s", b"1").status, 201);
     assert_eq!(node.get("/kv/kept").header("kv-ttl-ms"), "1000");

@@ -64,18 +64,19 @@ fn a_connection_above_the_limit_is_refused_with_503() {
         let head = "PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 2000000\r\n\r\n";
         upload.send(head.as_bytes()).unwrap();
         assert_eq!(upload.receive("PUT").unwrap().status, 503);
-        // After the connection is closed, the second part or the third one cannot be sent.
+        // If the node had closed the connection, the second or third send would fail.
         (0..3).all(|_| {
             thread::sleep(Duration::from_millis(50));
             upload.send(&[0; 100_000]).is_ok()
         })
     });
-    // A supervisor must not restart the node because of its clients.
+    // `/livez` still answers, so that a supervisor does not restart a node that merely has too many
+    // clients.
     assert_eq!(node.connect().call(&Request::get("/livez")).unwrap().status, 200);
     // Other nodes can still connect. Otherwise clients could prevent an election.
     let mut peer = node.connect();
     assert_eq!(peer.call(&Request::get("/raft/hello")).unwrap().status, 200);
-    assert!(peer.wait_closed(), "it gets only one answer, so that the next node can connect");
+    assert!(peer.wait_closed(), "a peer gets one answer, so that the next peer can connect");
 
     held.pop();
     wait_until("a new connection is accepted again", || {
@@ -127,7 +128,7 @@ fn json_responses_that_nobody_reads_take_limited_memory() {
         config.http.bodies_bytes_max = 40 << 20;
         config.http.write_timeout = TIMEOUT;
     });
-    // This is too large for the buffers of the sockets.
+    // The value is too large for the socket buffers, so an unread response stays in memory.
     let value = vec![b'7'; 20 << 20];
     assert_eq!(node.put("/kv/large", &value).status, 201);
     let json = || node.ask("GET", "/kv/large", &["accept: application/json"], b"");
@@ -169,7 +170,7 @@ fn malformed_requests_end_only_their_own_connection() {
 fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
     let node = OneNode::start("--quota 1MiB");
     let value = vec![b'v'; 100_000];
-    assert_eq!(node.put("/kv/too-large", &vec![0; 2 << 20]).status, 507, "it does not fit alone");
+    assert_eq!(node.put("/kv/too-large", &vec![0; 2 << 20]).status, 507, "larger than the quota");
     let mut keys = 0;
     let refused = loop {
         let reply = node.put(&format!("/kv/k{keys}"), &value);
@@ -183,7 +184,7 @@ fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
     assert_eq!((refused.status, &json["type"]), (507, &"urn:kv:quota".into()), "{json}");
     assert_eq!(json["outcome"], "not_applied");
     assert!(node.get("/health").json()["warning"].as_str().unwrap().contains("--quota"));
-    // What frees memory is possible, and so are reads.
+    // Reads, and writes that free memory, still succeed.
     assert_eq!(node.put("/kv/k0", b"smaller").status, 200);
     assert_eq!(node.get("/kv/k1").body, value);
     assert_eq!(node.ask("DELETE", "/kv?prefix=k", &[], b"").status, 200);

@@ -111,14 +111,15 @@ fn a_write_can_return_the_previous_record() {
     assert_eq!((&deleted["deleted"], &deleted["previous"]["value"]), (&json!(1), &json!("2")));
 }
 
-/// `BATCHES=500 cargo test --release -p kv-daemon --test integration batches -- --nocapture` shows how many keys per
-/// second three nodes write to their disks.
+/// `BATCHES=500 cargo test --release -p kv-daemon --test integration batches -- --nocapture` shows
+/// how many keys per second three nodes write to their disks.
 #[test]
 fn batches_of_many_clients_are_all_written() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let (port, batches) = (cluster.ports()[leader], number_from_env("BATCHES", 5));
-    // The requests are written before the clock starts: what a client needs to write JSON is not the servers' cost.
+    // Build the request bodies before the clock starts, so that the time for encoding JSON is not
+    // measured.
     let body = |client: usize, batch: usize| {
         let put = |n| json!({"put": {"key": format!("{client}/{batch}/{n}"), "value": "0123456789abcdef"}});
         json!({"success": (0..1000).map(put).collect::<Vec<_>>()}).to_string()

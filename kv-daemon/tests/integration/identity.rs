@@ -41,11 +41,11 @@ fn a_second_process_on_a_directory_is_refused_and_names_the_first() {
     second.data = sandbox.path("link");
     std::os::unix::fs::symlink(&first.setup().data, &second.data).expect("a link");
     assert_refuses(&second, 11, &[&first.id().to_string()]);
-    assert_eq!(first.get("/kv/color").expect("it still runs").text(), "node1");
+    assert_eq!(first.get("/kv/color").expect("the first node still runs").text(), "node1");
 }
 
-/// pitfall 32: what a killed node has acknowledged is there after a restart. The lock file that it
-/// left does not prevent the restart.
+/// Pitfall 32 of `docs/raft.md`: the writes that a killed node has acknowledged survive a restart.
+/// The lock file that the node left behind does not prevent the restart.
 #[test]
 fn pitfall_32_what_was_acknowledged_survives_a_kill() {
     let sandbox = Sandbox::new();
@@ -60,7 +60,8 @@ fn pitfall_32_what_was_acknowledged_survives_a_kill() {
     assert_eq!(again.get("/kv?count").unwrap().json()["count"], 21);
 }
 
-/// After a start with another port or name, the store is empty, which looks like lost data.
+/// A node started with a different port or name gets a new, empty directory, which looks like lost
+/// data. So the node logs the flags that would serve the neighboring data directories.
 #[test]
 fn a_new_node_names_the_flags_that_serve_the_data_beside_its_own() {
     let sandbox = Sandbox::new();
@@ -118,14 +119,14 @@ fn a_log_of_another_node_is_refused() {
     assert_eq!(before, contents(&setup.data), "nothing was changed");
 }
 
-/// The foreign snapshot first has a name that the log of this node does not mention. Then it
-/// replaces the node's own snapshot.
+/// Another node's snapshot is refused in two cases: under a file name that this node's log does not
+/// mention, and in place of this node's own snapshot.
 #[test]
 fn a_snapshot_of_another_node_is_refused() {
     let sandbox = Sandbox::new();
     let (mut one, mut two) = (start_single(&sandbox, "node1"), start_single(&sandbox, "node2"));
     for daemon in [&one, &two] {
-        let taken = daemon.call(&Request::post("/cluster/snapshot", b"")).expect("it runs");
+        let taken = daemon.call(&Request::post("/cluster/snapshot", b"")).expect("the node runs");
         assert_eq!(taken.status, 200, "{}", taken.text());
     }
     one.terminate();
@@ -138,12 +139,12 @@ fn a_snapshot_of_another_node_is_refused() {
     };
     let (foreign, own) = (only_file(&from), only_file(&to));
     let unknown = own.with_file_name("900-9.snap");
-    fs::copy(&foreign, &unknown).expect("it is copied");
+    fs::copy(&foreign, &unknown).expect("the snapshot can be copied");
     let before = contents(&setup.data);
     assert_refuses(setup, 12, &["snap/"]);
     assert_eq!(before, contents(&setup.data), "nothing was changed");
-    fs::remove_file(&unknown).expect("it can be removed");
-    fs::copy(&foreign, &own).expect("it is copied");
+    fs::remove_file(&unknown).expect("the snapshot can be removed");
+    fs::copy(&foreign, &own).expect("the snapshot can be copied");
     let before = contents(&setup.data);
     assert_refuses(setup, 12, &["snap/"]);
     assert_eq!(before, contents(&setup.data), "nothing was changed");
@@ -157,13 +158,13 @@ fn a_port_in_use_is_reported_with_its_user_and_the_flag() {
     assert_refuses(&second, 10, &[&first.setup().port.to_string(), "--port", "node1"]);
 
     let other_program = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = other_program.local_addr().expect("it is bound").port();
+    let port = other_program.local_addr().expect("a bound port").port();
     let third = Setup::new(sandbox.root(), "node3", port);
     assert_refuses(&third, 10, &[&port.to_string(), "--port"]);
 }
 
-/// In every version of META, the version number is at byte 8, and the last four bytes are the CRC
-/// of the bytes before them.
+/// The test fakes a later format version in the file `META`. In every version of that file, the
+/// version number is at byte 8, and the last four bytes are the CRC of the bytes before them.
 #[test]
 fn a_directory_of_a_later_version_is_refused_and_not_changed() {
     let sandbox = Sandbox::new();
@@ -171,12 +172,12 @@ fn a_directory_of_a_later_version_is_refused_and_not_changed() {
     daemon.terminate();
     let setup = daemon.setup();
     let file = setup.data.join("META");
-    let mut meta = fs::read(&file).expect("every directory has one");
+    let mut meta = fs::read(&file).expect("every data directory has a META file");
     meta[8..12].copy_from_slice(&77_u32.to_le_bytes());
     let end = meta.len() - 4;
     let crc = crc32fast::hash(&meta[..end]);
     meta[end..].copy_from_slice(&crc.to_le_bytes());
-    fs::write(&file, meta).expect("it can be written");
+    fs::write(&file, meta).expect("META can be written");
     let before = contents(&setup.data);
     assert_refuses(setup, 14, &["META", "77"]);
     assert_eq!(before, contents(&setup.data), "nothing was changed");
@@ -189,7 +190,7 @@ fn a_directory_of_a_later_version_is_refused_and_not_changed() {
 fn peers_of_another_cluster_are_reported_and_change_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    let ours = cluster.health(0).expect("it runs").cluster.expect("it has formed");
+    let ours = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
     cluster.stop_all();
     let old = cluster.sandbox.path("old");
     fs::create_dir(&old).expect("a folder");
@@ -199,7 +200,7 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     }
     cluster.start_all();
     cluster.wait_leader();
-    let theirs = cluster.health(0).expect("it runs").cluster.expect("it has formed");
+    let theirs = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
     assert_ne!(ours, theirs, "nodes with empty directories must form a new cluster");
     cluster.put(0, "/kv/color", b"red");
 
@@ -207,21 +208,21 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     cluster.stop(0);
     cluster.setup(0).data = old.join("node1");
     let leader = cluster.wait_leader();
-    let before = cluster.health(leader).expect("it runs");
+    let before = cluster.health(leader).expect("the node runs");
     cluster.start_node(0);
     cluster.daemon(0).wait_alive();
     let names_both = |text: &str| text.contains(&ours) && text.contains(&theirs);
     let health = cluster.wait_health(0, "names both clusters", |health| names_both(&health.status));
     assert_eq!((health.http, health.cluster.as_ref()), (503, Some(&ours)));
-    wait_until("its log names both", || names_both(&cluster.daemon(0).stderr()));
+    wait_until("the log names both clusters", || names_both(&cluster.daemon(0).stderr()));
 
     let refused = cluster.call(0, &Request::put("/kv/color?timeout=1s", b"green"));
     assert!(matches!(refused.status, 503 | 504), "{} {}", refused.status, refused.text());
-    let after = cluster.health(leader).expect("it runs");
+    let after = cluster.health(leader).expect("the node runs");
     assert_eq!((before.term, before.role, before.cluster), (after.term, after.role, after.cluster));
     assert_eq!(cluster.get(leader, "/kv/color"), b"red");
 
-    // With the other nodes of its own cluster, it serves requests again.
+    // Together with the other nodes of its own cluster, the old node serves requests again.
     cluster.stop_all();
     for i in 1..3 {
         let name = cluster.name(i).to_owned();

@@ -1,8 +1,9 @@
-//! Two nodes join a single one that already has data, while clients write to it.
+//! Two nodes join a single node that already has data, while clients write to it.
 //!
-//! `JOIN_KEYS=1000000 cargo test -p kv-daemon --test integration join_with_data -- --nocapture` prints
-//! how long that takes, and the latency of writes before and during it. With `JOIN_CORE=1` the new
-//! nodes run only on core 1, so that they take no time from the leader if that has another core.
+//! `JOIN_KEYS=1000000 cargo test -p kv-daemon --test integration join_with_data -- --nocapture`
+//! prints how long that takes, and the latency of writes before, during and after the join. With
+//! `JOIN_CORE=1` the new nodes run only on core 1, so that they take no CPU time from a leader that
+//! runs on another core.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,12 +16,12 @@ use crate::support::kv::kv;
 use crate::support::{SetOnDrop, TIMEOUT, number_from_env};
 
 const VALUE_BYTES: usize = 256;
-/// `bench/0000000000`.
+/// The length of a key such as `bench/0000000000`.
 const KEY_BYTES: usize = 16;
 
 const CLIENTS: usize = 8;
-/// Each client starts a write at these intervals: together 200 per second. This is few, so that a busy
-/// machine keeps up, and the latency shows the effect of the new nodes.
+/// Each client starts a write at these intervals: together 200 per second. The rate is low, so that
+/// a busy machine keeps up, and the latency shows the effect of the new nodes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
 #[test]
@@ -75,17 +76,18 @@ fn fill(port: u16, keys: usize) {
     assert_eq!(filled.code, Some(0), "{filled:?}");
 }
 
-/// Writes at a fixed rate while `work` runs. Returns how long each write took since it was due.
+/// Writes at a fixed rate while `work` runs. Returns the latency of each write, measured from its
+/// scheduled start.
 fn latencies_during(port: u16, work: impl FnOnce()) -> Vec<Duration> {
     let done = AtomicBool::new(false);
     let write = |client: usize| {
-        let mut connection = Connection::open(port, TIMEOUT).expect("it listens");
+        let mut connection = Connection::open(port, TIMEOUT).expect("the node listens");
         let mut latencies = Vec::new();
         let mut due = Instant::now() + WRITE_INTERVAL.mul_f64(client as f64 / CLIENTS as f64);
         while !done.load(Ordering::SeqCst) {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             let answer = connection.call(&Request::put(&format!("/kv/client/{client}"), b"x"));
-            assert!(answer.expect("it stays").status < 300, "the node serves all the time");
+            assert!(answer.expect("a response").status < 300, "the node serves all the time");
             latencies.push(due.elapsed());
             due += WRITE_INTERVAL;
         }

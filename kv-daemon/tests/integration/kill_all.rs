@@ -6,7 +6,8 @@ use crate::support::load::Load;
 use crate::support::number_from_env;
 use crate::support::random::Random;
 
-/// Kills all nodes at once after each `writes_min` to `writes_min + 20` writes.
+/// In each round, waits for `writes_min` to `writes_min + 20` writes, then kills all nodes at once
+/// and restarts them.
 fn kill_all_repeatedly(flags: &[&str], writes_min: usize) {
     let mut cluster = Cluster::start(3, flags);
     let load = Load::start(&cluster.ports());
@@ -25,15 +26,16 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize) {
 }
 
 /// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, so this finds only
-/// acknowledged entries that were never written; `raft-core/tests/node_single.rs` tests the sync.
-/// For a long run: `ROUNDS=50 cargo test --release -p kv-daemon --test integration kill_all -- --nocapture`.
+/// acknowledged entries that were never written. The sync is tested in
+/// `raft-core/tests/integration/node_single.rs`. For a long run:
+/// `ROUNDS=50 cargo test --release -p kv-daemon --test integration kill_all -- --nocapture`.
 #[test]
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {
     kill_all_repeatedly(&[], 1);
 }
 
-/// Pitfalls 44 and 46: with small segments and frequent snapshots, some kills happen while the node
-/// starts a new segment, writes a snapshot or removes old segments.
+/// Pitfalls 44 and 46 of `docs/raft.md`: with small segments and frequent snapshots, some kills
+/// happen while the node starts a new segment, writes a snapshot or removes old segments.
 #[test]
 fn pitfall_44_killing_all_nodes_amid_snapshots_loses_nothing() {
     let flags =

@@ -1,8 +1,8 @@
 //! Leaders are killed with `kill -9` under load. No acknowledged write is lost, and writes continue
 //! after a short gap.
 //!
-//! `KILLS=100 cargo test --release -p kv-daemon --test integration kill_leader -- --nocapture` prints each gap,
-//! the median and the longest.
+//! `KILLS=100 cargo test --release -p kv-daemon --test integration kill_leader -- --nocapture`
+//! prints each gap, the median and the longest.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use crate::support::cluster::Cluster;
 use crate::support::load::Load;
 use crate::support::number_from_env;
 
-/// pitfall 32: an acknowledged write is durable on a majority, whichever node is killed.
+/// Pitfall 32 of `docs/raft.md`: an acknowledged write is durable on a majority, whichever node is
+/// killed.
 #[test]
 fn pitfall_32_killing_leaders_loses_nothing_and_clients_go_on() {
     let mut cluster = Cluster::start(3, &[]);
@@ -21,7 +22,7 @@ fn pitfall_32_killing_leaders_loses_nothing_and_clients_go_on() {
         load.wait_acknowledged();
         let killed_at = Instant::now();
         cluster.kill(leader);
-        // This counts only writes that begin after the kill.
+        // `wait_acknowledged` counts only writes that begin after the kill.
         let gap = load.wait_acknowledged() - killed_at;
         let name = cluster.name(leader);
         println!("kill {kill}: {name} was the leader; writes continued after {gap:.0?}");

@@ -1,12 +1,15 @@
-//! The check at the end of a load finds every kind of wrong answer. The checkers themselves are
-//! tested in `sim-tests/tests/kv_checkers.rs`.
+//! Tests that `load::check`, which verifies the recorded requests and answers at the end of a load
+//! test, finds every kind of wrong answer. The checkers themselves are tested in
+//! `sim-tests/tests/kv_checkers.rs`.
 
 use crate::support::load::check;
 use kv_service::request::{Answer, Condition, Outcome, ReadLevel, Record, Request, RevisionMatch};
 use raft_core::types::{Index, Time};
 use sim_tests::kv::history::{Ending, History};
 
-// The names of the checkers.
+// The names under which the checkers report a violation. `VALUES`: a read returned a value that
+// nobody wrote. `BLACK_BOX`: no order of the operations explains the answers. `WHITE_BOX`: an
+// answer contradicts the order of the log.
 const VALUES: &str = "I16 (values)";
 const BLACK_BOX: &str = "B (black box)";
 const WHITE_BOX: &str = "A (white box)";

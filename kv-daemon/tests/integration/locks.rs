@@ -1,6 +1,7 @@
 //! `kv lock` while leaders are killed.
 //!
-//! `LOCKS=20 KILLS=20 cargo test --release -p kv-daemon --test integration locks -- --nocapture` is the long form.
+//! `LOCKS=20 KILLS=20 cargo test --release -p kv-daemon --test integration locks -- --nocapture` is
+//! the long form.
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -13,7 +14,8 @@ use crate::support::cluster::Cluster;
 use crate::support::kv::{command, kv};
 use crate::support::{number_from_env, wait_until};
 
-/// What the holders of the lock do: they write their number to a file when they begin and when they end.
+/// The script that each lock holder runs: it appends its fencing token (`KV_FENCE`) to a file when
+/// it begins and when it ends.
 const HOLDER: &str = r#"echo "$KV_FENCE begin" >> "$1"; sleep 0.05; echo "$KV_FENCE end" >> "$1""#;
 
 #[test]
@@ -75,21 +77,21 @@ fn the_next_one_gets_the_lock_after_the_holder_was_killed() {
         ])
     };
     let free = lock("2s", "0s", "true").output().unwrap();
-    assert!(free.status.success(), "it is free: {free:?}");
+    assert!(free.status.success(), "the lock is free: {free:?}");
     let mut holder = lock("2s", "60s", "exec sleep 30")
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("it holds the lock", || {
+    wait_until("the holder has the lock", || {
         kv(&["-p", &port, "list", "locks/"]).text().contains("process")
     });
     let refused = lock("2s", "100ms", "true").output().unwrap();
     assert_eq!(refused.status.code(), Some(5), "{refused:?}");
-    // SIGKILL: it cannot release the lock.
+    // After SIGKILL, the holder cannot release the lock.
     holder.kill().unwrap();
     holder.wait().unwrap();
-    // Each holder has a higher number.
+    // Each new holder gets a higher fencing token.
     let next = lock("2s", "60s", "test $KV_FENCE -gt 2 && exit 9").output().unwrap();
     assert_eq!(next.status.code(), Some(9), "{next:?}");
 }

@@ -1,5 +1,5 @@
-//! All tests of the daemon, the client library and the command line that need a running node, as one
-//! program, so that what they share is compiled and linked once. Run those of one file with
+//! All tests of the daemon, the client library and the command line that need a running node, as
+//! one program, so that shared code is compiled and linked once. Run the tests of one file with
 //! `cargo test --test integration membership::`.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]

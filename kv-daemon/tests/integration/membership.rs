@@ -1,5 +1,5 @@
-//! Nodes join a running cluster, are replaced after their disk was lost, move to other addresses, and
-//! leave: real processes, with the commands that an operator types.
+//! Nodes join a running cluster, are replaced after their disk was lost, move to other addresses,
+//! and leave: real processes, with the commands that an operator types.
 
 use std::fs;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ fn a_cluster_of_one_grows_to_three() {
     let mut cluster = Cluster::start_one_of(3);
     put_all(&cluster, 0, 50);
     cluster.start_node(1);
-    // It looked stuck, because nothing said that it waits for the second one.
+    // Regression: the first new node used to look stuck, because nothing said that it was waiting
+    // for a second new node.
     let why = "node2 has caught up and waits for one more node";
     wait_until("the first new node has the log and waits for the second", || {
         let waits = |member: &Value| {
@@ -60,7 +61,7 @@ fn a_cluster_of_one_grows_to_three() {
     cluster.kill(0);
     cluster.wait_leader();
     check_all(&cluster, 1, 50);
-    // The node that was once alone does not continue alone.
+    // The original node restarts as one of three members, not as a cluster of one.
     cluster.start_node(0);
     cluster.wait_voters(&[0, 1, 2]);
     check_all(&cluster, 0, 50);
@@ -73,14 +74,14 @@ fn a_node_that_has_lost_its_disk_takes_its_place_again() {
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
     put_all(&cluster, 0, 50);
-    // Also the first node, whose command names no other node.
+    // Node 0 is included because its command line names no other node.
     for lost in [1, 0] {
         cluster.kill(lost);
         let data = cluster.setup(lost).data.clone();
         fs::remove_dir_all(data).expect("the data of a stopped node");
         cluster.start_node(lost);
         cluster.wait_voters(&[0, 1, 2]);
-        // Whatever was acknowledged is on a majority again.
+        // All acknowledged writes are on a majority again, so they survive killing another node.
         let other = 2;
         cluster.kill(other);
         cluster.wait_leader();
@@ -90,8 +91,8 @@ fn a_node_that_has_lost_its_disk_takes_its_place_again() {
     }
 }
 
-/// A node that replaces a lost disk is ready only when it is a voter. So it is safe to replace all disks,
-/// one after the other, and to wait only for `/readyz`.
+/// A node that replaces a lost disk is ready only when it is a voter. So it is safe to replace all
+/// disks, one after the other, and to wait only for `/readyz`.
 #[test]
 fn all_disks_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
@@ -106,8 +107,8 @@ fn all_disks_are_replaced_one_after_the_other() {
     check_all(&cluster, 0, 50);
 }
 
-/// The first node lost its disk, and starts long before the others. It cannot know that it had a cluster,
-/// but says so as soon as the others call it.
+/// The first node lost its disk, and starts long before the others. It cannot know that it had a
+/// cluster, but reports the mistake as soon as the other members contact it.
 #[test]
 fn a_node_that_started_alone_by_mistake_is_not_ready() {
     let mut cluster = Cluster::start_one_of(3);
@@ -126,8 +127,8 @@ fn a_node_that_started_alone_by_mistake_is_not_ready() {
     });
 }
 
-/// Two members lose their disks together, and their `--peers` name only each other. They do not form a
-/// second cluster, because the first one calls them.
+/// Two members lose their disks together, and their `--peers` name only each other. They do not
+/// form a second cluster, because the existing cluster contacts them.
 #[test]
 fn two_lost_disks_do_not_make_a_second_cluster() {
     let mut cluster = Cluster::start(5, &[]);
@@ -153,7 +154,7 @@ fn a_member_is_removed_and_disturbs_nobody() {
     let mut cluster = Cluster::start(4, &[]);
     let leader = cluster.wait_leader();
     let (name, others) = (cluster.name(leader).to_owned(), cluster.others(leader));
-    // Any node takes the request, also for the leader itself.
+    // Any node accepts the request, even a request to remove the leader.
     let path = format!("/cluster/nodes/{name}");
     let removed = cluster.call(others[0], &Request::new("DELETE", &path));
     assert_eq!(removed.status, 204, "{removed:?}");
@@ -164,16 +165,17 @@ fn a_member_is_removed_and_disturbs_nobody() {
     assert_eq!(cluster.call(leader, &Request::get("/metrics")).metric("kv_raft_is_removed"), 1);
     cluster.put(others[1], "/kv/color", b"blue");
 
-    // Started again with its old data, it changes nothing.
-    let term = cluster.health(others[0]).expect("it runs").term;
+    // Restarting the removed node with its old data causes no election.
+    let term = cluster.health(others[0]).expect("the node runs").term;
     cluster.kill(leader);
     cluster.start_node(leader);
     cluster.wait_health(leader, "learns that it was removed", |health| {
         health.status.contains("removed from its cluster")
     });
-    assert_eq!(cluster.health(others[0]).expect("it runs").term, term);
+    assert_eq!(cluster.health(others[0]).expect("the node runs").term, term);
 
-    // With two of three nodes down, the last one cannot even remove them.
+    // With one of three nodes down, removing a live node is refused: the two remaining voters would
+    // have no majority.
     cluster.kill(others[0]);
     wait_until("the leader notices that the node is down", || {
         let is_down = |member: &Value| {
@@ -190,7 +192,7 @@ fn a_member_is_removed_and_disturbs_nobody() {
     assert!(detail.contains("Of 2, 1 answer, but 2 are needed"), "{detail}");
 }
 
-/// It is the same node, with the votes and the log that it had.
+/// A removed node that is added again keeps its identity, its votes and its log.
 #[test]
 fn a_removed_node_is_added_again_with_its_data() {
     let mut cluster = Cluster::start(3, &[]);
@@ -213,7 +215,7 @@ fn a_removed_node_is_added_again_with_its_data() {
         assert_eq!((added.code, added.err), (Some(0), format!("{name} is a voter\n")));
         cluster.wait_voters(&[0, 1, 2]);
     }
-    // Now its vote and its data count.
+    // With the leader down, the cluster depends on the vote and the data of the re-added node.
     cluster.kill(leader);
     cluster.wait_leader();
     check_all(&cluster, removed, 20);
@@ -233,7 +235,7 @@ fn the_command_line_changes_the_members() {
     let missing = at(&["member", "add", "node4", &address]);
     assert!(missing.code == Some(1) && missing.err.contains("Start it first"), "{missing:?}");
 
-    // Its command names the others, but they do not know it yet.
+    // The fourth node lists the members in `--peers`, but the members do not know that node yet.
     cluster.start_node(3);
     cluster.wait_health(3, "says how to add it", |it| it.status.contains("kv member add node4"));
     let added = at(&["member", "add", "node4", &address, "--learner"]);
@@ -285,7 +287,8 @@ fn members_find_each_other_at_new_addresses() {
     });
 }
 
-/// A member whose log is still empty, as after a restart before the leader has sent it anything.
+/// Creates the data directory of a new member whose log is still empty, as if the member had
+/// stopped before the leader sent it anything.
 fn prepare_new_member(cluster: &mut Cluster, i: usize) -> Identity {
     let status = cluster.call(0, &Request::get("/cluster/status")).json();
     let id = status["cluster"].as_str().and_then(|id| u64::from_str_radix(id, 16).ok());
@@ -316,7 +319,7 @@ fn a_member_that_was_removed_before_it_had_data_says_so() {
 fn a_member_that_moves_before_it_had_data_is_found() {
     let mut cluster = Cluster::start_one_of(2);
     put_all(&cluster, 0, 20);
-    // It is added at another address than the one at which it runs later.
+    // Add the member at the address of a fake server. The real node later runs at another address.
     let mut me = prepare_new_member(&mut cluster, 1);
     let address = std::mem::replace(&mut me.address, closed_port().to_string());
     let former = FakeServer::start(move |_, _| {
@@ -356,7 +359,8 @@ fn a_cluster_of_one_moves_to_another_machine() {
     cluster.put(1, "/kv/color", b"blue");
 }
 
-/// The seed was started without `--peers`, and starts alone again after its disk was lost.
+/// The seed (the node that the others joined) was started without `--peers`, and starts alone again
+/// after its disk was lost.
 #[test]
 fn a_seed_without_its_disk_serves_no_other_data() {
     let mut cluster = Cluster::start_one_of(3);
@@ -365,21 +369,21 @@ fn a_seed_without_its_disk_serves_no_other_data() {
     cluster.wait_voters(&[0, 1, 2]);
     cluster.put(0, "/kv/color", b"blue");
     (0..3).for_each(|i| cluster.stop(i));
-    fs::remove_dir_all(&cluster.setup(0).data).expect("it is stopped");
+    fs::remove_dir_all(&cluster.setup(0).data).expect("the data of a stopped node");
     cluster.setup(0).flags = Vec::new();
     cluster.start_node(0);
     cluster.daemon(0).wait_ready();
     cluster.start_node(1);
     cluster.start_node(2);
-    wait_until("it refuses to write", || {
+    wait_until("the seed refuses writes", || {
         let answer = cluster.call(0, &Request::put("/kv/color", b"red"));
         answer.json()["type"] == "urn:kv:expected-elsewhere"
     });
     assert_eq!(cluster.call(0, &Request::get("/kv/color")).status, 503);
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
-    // What /health says.
+    // Follow the advice of `/health`: delete the data directory and restart with `--join`.
     cluster.stop(0);
-    fs::remove_dir_all(&cluster.setup(0).data).expect("it is stopped");
+    fs::remove_dir_all(&cluster.setup(0).data).expect("the data of a stopped node");
     cluster.join_through(0, 1);
     cluster.start_node(0);
     cluster.wait_voters(&[0, 1, 2]);
@@ -390,7 +394,7 @@ fn a_seed_without_its_disk_serves_no_other_data() {
 fn a_deleted_data_directory_is_noticed_and_healed() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    fs::remove_dir_all(&cluster.setup(2).data).expect("it may be deleted while it is used");
+    fs::remove_dir_all(&cluster.setup(2).data).expect("a directory in use can be deleted");
     assert_eq!(cluster.daemon(2).wait(), Exit::Code(15));
     cluster.kill(2);
     cluster.start_node(2);
@@ -398,17 +402,18 @@ fn a_deleted_data_directory_is_noticed_and_healed() {
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }
 
-/// Nobody could give the data back to it.
+/// The only voter keeps running when its data directory is deleted, because no other node could
+/// restore the data.
 #[test]
 fn the_only_voter_goes_on_without_its_data_directory() {
     let mut cluster = Cluster::start_one_of(1);
     cluster.put(0, "/kv/color", b"blue");
-    fs::remove_dir_all(&cluster.setup(0).data).expect("it may be deleted while it is used");
+    fs::remove_dir_all(&cluster.setup(0).data).expect("a directory in use can be deleted");
     cluster.daemon(0).wait_log("Do not stop it");
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }
 
-/// `--advertise` names the address of another node.
+/// A node that joins with another member's address in `--advertise` does not affect that member.
 #[test]
 fn a_wrong_address_changes_no_other_member() {
     let mut cluster = Cluster::start_one_of(5);

@@ -13,7 +13,7 @@ use crate::support::load::Load;
 use crate::support::number_from_env;
 use crate::support::random::Random;
 
-/// In each round, the node that is not a member is added, and another one is removed.
+/// Three of four nodes are members. Each round adds the fourth node and removes one of the three.
 #[test]
 fn members_are_replaced_under_load() {
     let mut cluster = Cluster::start_one_of(4);
@@ -70,7 +70,8 @@ fn members_are_replaced_under_load() {
     load.check();
 }
 
-/// All with `--join` and `kv member remove`, also the leader.
+/// Nodes are added with `--join` and removed with `kv member remove`. Each removal takes out the
+/// current leader.
 #[test]
 fn one_grows_to_seven_and_shrinks_to_one() {
     let mut cluster = Cluster::start_one_of(7);
@@ -96,8 +97,9 @@ fn one_grows_to_seven_and_shrinks_to_one() {
     load.check_at(&[cluster.ports()[members[0]]]);
 }
 
-/// Two operators remove different nodes at the same moment, at different nodes. The second one is told
-/// that a change is in progress, or comes just after the first one. Then both are removed.
+/// Two operators remove different nodes at the same moment, through different members. The later
+/// request either succeeds or is refused because a change is in progress, and is then retried. In
+/// the end both nodes are removed.
 #[test]
 fn two_operators_change_the_members_at_once() {
     let mut cluster = Cluster::start(5, &[]);
@@ -107,7 +109,7 @@ fn two_operators_change_the_members_at_once() {
     let (first, second) = thread::scope(|scope| {
         let first = scope.spawn(|| remove(others[0], others[2]));
         let second = remove(others[1], others[3]);
-        (first.join().expect("it ran"), second)
+        (first.join().expect("no panic"), second)
     });
     assert!(first.code == Some(0) || second.code == Some(0), "{first:?} {second:?}");
     for (i, operator) in [(others[0], first), (others[1], second)] {
@@ -123,13 +125,14 @@ fn two_operators_change_the_members_at_once() {
 fn join_with_an_empty_directory(cluster: &mut Cluster, i: usize, member: usize) {
     let data = cluster.setup(i).data.clone();
     if data.exists() {
-        fs::remove_dir_all(data).expect("the data of a stopped node");
+        fs::remove_dir_all(data).expect("the stopped node's data can be deleted");
     }
     cluster.join_through(i, member);
     cluster.start_node(i);
 }
 
-/// Starts a node that was removed. It disturbs nobody, and is a member again when it is added.
+/// Restarts the removed node `i`, checks that it starts no election, and adds it to the cluster
+/// again through `member`.
 fn add_again_with_its_data(cluster: &mut Cluster, i: usize, member: usize) {
     cluster.start_node(i);
     cluster.daemon(i).wait_alive();
@@ -142,7 +145,7 @@ fn add_again_with_its_data(cluster: &mut Cluster, i: usize, member: usize) {
     cluster.repeat_kv_member(member, &["add", &name, &address]);
 }
 
-/// Removes a member through another one, and then kills it.
+/// Asks node `other` to remove member `i`, then kills `i`.
 fn remove_through(cluster: &mut Cluster, i: usize, other: usize) {
     cluster.repeat_kv_member(other, &["remove", cluster.name(i)]);
     cluster.kill(i);

@@ -1,8 +1,8 @@
 //! A full disk: writes are refused with 507 and the outcome `not_applied`, reads are still
 //! answered, and writes work again without a restart when there is free space.
 //!
-//! The data directory is a small file system in memory, in a mount namespace of the node. The test
-//! is skipped if the system does not allow this.
+//! The data directory is a small tmpfs, mounted in the node's own mount namespace. The test is
+//! skipped if the system does not allow such mounts.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -44,9 +44,9 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
     daemon.wait_alive();
     let put = |key: &str, value: &[u8]| -> Response {
         let target = format!("/kv/{key}");
-        daemon.call(&Request::put(&target, value)).expect("it answers")
+        daemon.call(&Request::put(&target, value)).expect("the node responds")
     };
-    wait_for("it serves", || (put("color", b"blue").status == 201).then_some(()));
+    wait_for("writes succeed", || (put("color", b"blue").status == 201).then_some(()));
 
     // Fill the disk with another file. `/proc` gives access to the mounts of the node.
     let data_in_namespace = format!("/proc/{}/root{}", daemon.id(), setup.data.display());
@@ -61,13 +61,13 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
         (response.status == 507).then_some(response)
     });
     assert_eq!(refused.json()["outcome"], "not_applied", "{}", refused.text());
-    let acknowledged = daemon.get("/kv/fill").expect("it answers");
+    let acknowledged = daemon.get("/kv/fill").expect("the node responds");
     assert_eq!(acknowledged.status, 200, "reads must still work: {}", acknowledged.text());
-    assert_eq!(daemon.get("/kv/color").expect("it answers").text(), "blue");
+    assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "blue");
     assert_eq!(put("color", b"red").status, 507, "small writes are refused too");
-    assert_eq!(daemon.get("/livez").expect("it answers").status, 200, "the process is healthy");
+    assert_eq!(daemon.get("/livez").expect("a response").status, 200, "the process is healthy");
 
     fs::remove_file(&filler).expect("the file can be removed");
     wait_for("writes resume", || (put("color", b"green").status == 200).then_some(()));
-    assert_eq!(daemon.get("/kv/color").expect("it answers").text(), "green");
+    assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "green");
 }

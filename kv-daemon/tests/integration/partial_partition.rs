@@ -3,7 +3,7 @@
 //! some implementations of Raft stop for as long as the partition lasts.
 //!
 //! `PARTITION_ROUNDS=20 cargo test -p kv-daemon --test integration partial_partition -- --nocapture
-//! --test-threads=1` prints how long that takes.
+//! --test-threads=1` prints how long the recovery takes.
 use std::time::{Duration, Instant};
 
 use crate::support::host_cluster::HostCluster;
@@ -13,7 +13,7 @@ use crate::support::{number_from_env, wait_until};
 /// The default of `--election-timeout`.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Every node reaches only one node, the hub, which does not lead. So the leader has no majority.
+/// Only the links to one follower, the hub, still work. So the leader has no majority.
 #[test]
 fn quorum_loss() {
     measure("quorum loss", 5, |leader, others| {
@@ -24,15 +24,15 @@ fn quorum_loss() {
     });
 }
 
-/// Three nodes in a row, the leader at one end.
+/// Three nodes form a chain: the leader reaches one follower only, which reaches both nodes.
 #[test]
 fn chained() {
     measure("chained", 3, |leader, others| (others[0], vec![(leader, others[1])]));
 }
 
-/// Cuts the links that `plan` chooses for a leader and the other nodes, writes through the hub for some
-/// seconds, and heals them; several times. Prints the longest time without a successful write. `plan`
-/// also returns the hub.
+/// Given the leader and the other nodes, `plan` returns the hub (the node that still reaches all
+/// others) and the links to cut. Each round cuts those links, writes through the hub for a few
+/// seconds, prints the longest time without a successful write, and restores the links.
 fn measure(
     name: &str,
     nodes: usize,

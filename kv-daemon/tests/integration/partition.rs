@@ -1,9 +1,10 @@
 //! A follower is disconnected from the network for some seconds. Packets are lost without an error,
 //! and TCP waits longer and longer before it retransmits. When the network is back, the follower
-//! must catch up. `peers_silence.rs` tests that it does so on new connections, without waiting for
-//! TCP.
+//! must catch up. `peers_silence.rs` tests that the nodes open new connections instead of waiting
+//! for the retransmission.
 //!
-//! `CUT_SECONDS=28 cargo test --test integration partition -- --nocapture` prints how long that takes.
+//! `CUT_SECONDS=28 cargo test --test integration partition -- --nocapture` prints how long the
+//! follower needs to catch up.
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,11 +26,11 @@ fn a_follower_that_was_disconnected_catches_up() {
     let (written, done) = (AtomicU64::new(0), AtomicBool::new(false));
     // Writes the numbers 1, 2, 3 ..., and waits for each acknowledgement.
     let write = || {
-        let mut connection = Connection::open(PORT, Duration::from_secs(30)).expect("it listens");
+        let mut connection = Connection::open(PORT, Duration::from_secs(30)).expect("a connection");
         while !done.load(Ordering::SeqCst) {
             let next = written.load(Ordering::SeqCst) + 1;
             let answer = connection.call(&Request::put("/kv/count", next.to_string().as_bytes()));
-            assert!(answer.expect("the leader stays").status < 300);
+            assert!(answer.expect("the leader responds").status < 300);
             written.store(next, Ordering::SeqCst);
             thread::sleep(Duration::from_millis(2));
         }
@@ -56,7 +57,7 @@ fn a_follower_that_was_disconnected_catches_up() {
         // TCP would retransmit 5 s after a cut of 7 s, and 23 s after a cut of 28 s.
         println!("cut off for {seconds} s, back after {:?}", healed.elapsed());
 
-        // The follower is part of the majority again: writes succeed without the other one.
+        // The follower is part of the majority again: writes succeed without the other follower.
         cluster.kill(other);
         let before = written.load(Ordering::SeqCst);
         wait_for("writes succeed", || (before + 2 <= written.load(Ordering::SeqCst)).then_some(()));

@@ -23,8 +23,8 @@ fn start_reads(port: u16, key: &str) -> [JoinHandle<Response>; 8] {
     })
 }
 
-/// pitfall 56: a leader receives reads while it is paused, and answers them when it continues. It
-/// must not answer from its old state.
+/// Pitfall 56 in `docs/raft.md`: a leader receives reads while it is paused, and answers them when
+/// it continues. It must not answer from its old state.
 #[test]
 fn pitfall_56_a_leader_that_was_frozen_serves_nothing_stale() {
     let mut cluster = Cluster::start(3, &[]);
@@ -80,7 +80,8 @@ fn a_paused_follower_causes_no_election_and_catches_up() {
     let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
     let follower = cluster.others(leader)[0];
     cluster.pause(follower);
-    // Longer than the longest random election timeout, so it has expired when the node continues.
+    // Longer than the longest random election timeout, so that the follower's timer has expired
+    // when it resumes.
     thread::sleep(Duration::from_millis(3_500));
     load.wait_acknowledged();
     cluster.resume(follower);
@@ -124,8 +125,8 @@ fn a_leader_without_a_majority_answers_no_reads_or_writes() {
     assert_eq!(cluster.get(followers[1], "/kv/color"), color, "all nodes must have the same value");
 }
 
-/// The leader has received the write, so nobody knows whether it will apply it. This is a timeout: no
-/// other node has replaced the leader.
+/// The leader has received the write, so the outcome is `unknown`. The error is a timeout rather
+/// than `leader-lost`, because no other node has replaced the leader yet.
 #[test]
 fn a_write_that_a_paused_leader_does_not_answer_ends_with_a_timeout() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
@@ -143,12 +144,12 @@ fn a_write_that_a_paused_leader_does_not_answer_ends_with_a_timeout() {
     });
 }
 
-/// The other nodes elect a new leader soon. Requests that a follower had forwarded to the paused one once
-/// waited for their whole timeout.
+/// Regression: requests that a follower had forwarded to a paused leader used to wait for their
+/// whole timeout, even after a new leader was elected.
 #[test]
 fn requests_for_a_paused_leader_end_when_another_node_leads() {
     let mut cluster = Cluster::start(3, &[]);
-    // If the others have replaced the leader before the request, it goes to the new one. Then try again.
+    // Try again if the leader was replaced so early that the write went to the new leader.
     wait_for("the paused leader has the write", || {
         let leader = cluster.wait_leader();
         let follower = cluster.others(leader)[0];

@@ -1,5 +1,5 @@
-//! Requests forwarded to another node: many at the same time, answered in any order, and a correct
-//! result for those that got no answer.
+//! Tests request forwarding between nodes: many requests can be in flight and be answered in any
+//! order, and an unanswered request is correctly reported as `NothingSent` or `Broken`.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ fn revision_of(forwarded: Forwarded) -> u64 {
 fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
     let (one, two) = pair();
     let hold = two.service.hold_answers();
-    // Some are larger than 64 KiB and are sent on another connection.
+    // Some values are larger than 64 KiB and are sent on another connection.
     let sizes: Vec<usize> = (0..300).map(|n| if n % 50 == 7 { 70_000 + n } else { n }).collect();
     let calls: Vec<_> = sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG)).collect();
     wait_until("all requests have arrived", || two.service.calls().len() == 300);
@@ -37,7 +37,7 @@ fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
         assert_eq!(revision_of(one.block_on(call).expect("no panic")), size as u64);
     }
     let calls = two.service.calls();
-    assert!(calls.iter().all(|(_, hops)| *hops == 1), "the hops are sent with the request");
+    assert!(calls.iter().all(|(_, hops)| *hops == 1), "each request carries its hop count");
 }
 
 #[test]
@@ -100,7 +100,8 @@ fn a_request_without_an_answer_in_time_is_reported_as_broken() {
     assert_eq!(one.block_on(first).expect("no panic"), Forwarded::Broken);
 }
 
-/// The leader answers at the deadline, so its answer arrives after it.
+/// If the leader answers right at the deadline, the answer arrives slightly late. It must still be
+/// accepted.
 #[test]
 fn an_answer_after_the_deadline_is_still_used() {
     let (one, _two) = pair();
@@ -109,7 +110,8 @@ fn an_answer_after_the_deadline_is_still_used() {
     assert_eq!(revision_of(one.block_on(answer)), 10);
 }
 
-/// Forwarded requests need a `kv-from` header. A member that was added a moment ago may not be known yet.
+/// Forwarded requests need a `kv-from` header. An unknown sender is accepted, because it may be a
+/// member that was added a moment ago.
 #[test]
 fn forwarded_requests_name_their_sender() {
     let (one, _two) = pair();

@@ -23,7 +23,7 @@ fn last() -> LogPosition {
     LogPosition::new(Index(5), Term(2))
 }
 
-/// Blocks until the mutex is free, while other threads take over the tasks of this one.
+/// Blocks until the mutex is free, while tokio moves this worker's other tasks to another thread.
 fn block_on_mutex(mutex: &Mutex<()>) {
     tokio::task::block_in_place(|| drop(mutex.lock()));
 }
@@ -157,7 +157,8 @@ fn a_killed_leader_is_reported_to_the_core_of_its_follower() {
     });
 }
 
-/// The same from the leader's side. The leader reconnects when the follower is back.
+/// The leader's core is told that a follower was killed, and the leader reconnects when the
+/// follower is back.
 #[test]
 fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
     let (leader, mut follower) = pair();
@@ -179,7 +180,7 @@ fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
     let restarted = Node::start(
         NodeId(2),
         CLUSTER,
-        listener.expect("it was bound"),
+        listener.expect("the port was bound"),
         follower.core.membership(),
         Box::new(answer_with_success),
     );
@@ -194,8 +195,8 @@ fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
     wait_until("the follower counts as up", || leader.peers.stats()[0].up == Some(true));
 }
 
-/// pitfall 15: a node of another cluster runs at the address of a member. Its messages are refused
-/// with an explanation, and change nothing on either side.
+/// Pitfall 15 in `docs/raft.md`: a node of another cluster runs at the address of a member. Its
+/// messages are refused with an explanation, and change nothing on either side.
 #[test]
 fn pitfall_15_a_node_of_another_cluster_is_refused_and_both_are_named() {
     let mut listeners = listeners(2);
@@ -208,7 +209,7 @@ fn pitfall_15_a_node_of_another_cluster_is_refused_and_both_are_named() {
     one.send(message(1, 2, 1, append(1, 10)));
     one.send(message(1, 2, 2, heartbeat(1)));
     wait_until("the refusal has arrived", || one.peers.stats()[0].problem.is_some());
-    let problem = one.peers.stats()[0].problem.clone().expect("it has arrived");
+    let problem = one.peers.stats()[0].problem.clone().expect("a refusal");
     for named in [CLUSTER.to_string(), foreign.to_string(), "n1".to_owned(), "n2".to_owned()] {
         assert!(problem.contains(&named), "{named} is not named in {problem:?}");
     }
@@ -234,7 +235,7 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
         assert_eq!(status, 409, "{text}");
         assert!(text.contains(named) && text.contains("application/problem+json"), "{text}");
     }
-    // Without headers, the same is checked in the frame.
+    // Without these headers, the cluster and the recipient in the frame itself are checked.
     for (cluster, from, to) in [(CLUSTER, 2, 7), (ClusterId(2), 2, 1)] {
         let mut frame = BytesMut::new();
         encode_frame(cluster, &message(from, to, 1, heartbeat(1)), &mut frame);
@@ -334,7 +335,7 @@ fn an_answer_on_a_stream_is_sent_although_an_http_response_follows() {
     assert_eq!(http_request.join().expect("no panic"), 200);
 }
 
-/// A request that is never complete would otherwise keep its resources forever.
+/// A request whose body never completes gets a 408, so that it cannot hold resources forever.
 #[test]
 fn a_body_that_never_ends_is_refused_after_a_timeout() {
     use std::io::{Read, Write};
@@ -348,14 +349,15 @@ fn a_body_that_never_ends_is_refused_after_a_timeout() {
         let mut stream = one.socket();
         let head =
             format!("POST /raft/{kind} HTTP/1.1\r\nhost: t\r\ncontent-length: 9999\r\n\r\nx");
-        stream.write_all(head.as_bytes()).expect("it reads");
+        stream.write_all(head.as_bytes()).expect("the node accepts the bytes");
         let mut status = [0; 12];
-        stream.read_exact(&mut status).expect("it answers");
+        stream.read_exact(&mut status).expect("the node responds");
         assert_eq!(&status, b"HTTP/1.1 408");
     }
 }
 
-/// Malformed data ends the stream it was sent on, and no other. Messages before it are delivered.
+/// Malformed data ends the stream it was sent on, and no other. Messages that precede the malformed
+/// data are delivered.
 #[test]
 fn malformed_data_ends_only_its_own_stream() {
     use std::io::{Read, Write};
@@ -365,11 +367,11 @@ fn malformed_data_ends_only_its_own_stream() {
     let mut stream = one.socket();
     let head = "GET /raft/log HTTP/1.1\r\nhost: t\r\nkv-from: 2\r\n\
                 connection: upgrade\r\nupgrade: kv-raft\r\n\r\n";
-    stream.write_all(head.as_bytes()).expect("it reads");
+    stream.write_all(head.as_bytes()).expect("the node accepts the bytes");
     let mut response = [0; 12];
-    stream.read_exact(&mut response).expect("it answers");
+    stream.read_exact(&mut response).expect("the node responds");
     assert_eq!(&response, b"HTTP/1.1 101");
-    stream.write_all(&[&frame[..], &[0xff; 64]].concat()).expect("it reads");
+    stream.write_all(&[&frame[..], &[0xff; 64]].concat()).expect("the node accepts the bytes");
     let mut rest = Vec::new();
     // This may fail: closing a connection with unread bytes resets it.
     let _ = stream.read_to_end(&mut rest);

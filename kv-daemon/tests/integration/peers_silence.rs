@@ -1,5 +1,6 @@
-//! A network that loses everything for a while. Connections from before the loss stay silent after
-//! it, as after a long partition, because TCP waits longer and longer before it retransmits.
+//! Tests a network that drops all packets for a while. Connections opened before the outage stay
+//! silent afterwards. The same happens after a real long partition, because TCP waits longer and
+//! longer before it retransmits.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -54,7 +55,7 @@ impl Proxy {
                 break;
             }
         }
-        // On a dead connection, the other end is not told that it was closed either.
+        // On a dead connection, the close is lost too, so the other end never learns of it.
         if !self.is_dead(number) {
             let _ = to.shutdown(Shutdown::Both);
         }
@@ -84,8 +85,7 @@ fn nodes_behind_proxies() -> (Vec<Node>, Vec<Arc<Proxy>>) {
     for (at, (proxy_listener, listener)) in
         proxy_listeners.into_iter().zip(node_listeners).enumerate()
     {
-        proxies
-            .push(Proxy::start(listener.local_addr().expect("it is bound").port(), proxy_listener));
+        proxies.push(Proxy::start(listener.local_addr().expect("a port").port(), proxy_listener));
         let answer_timeout = Duration::from_millis(400);
         let id = NodeId(at as u64 + 1);
         let config = PeersConfig { answer_timeout, ..PeersConfig::new(id, CLUSTER) };

@@ -1,4 +1,5 @@
-//! What is checked before a node starts: the flags, and whether other nodes can reach its address.
+//! Tests the checks that run before a node starts: that its flags are valid, and that other nodes
+//! can reach its address.
 
 use std::net::IpAddr;
 

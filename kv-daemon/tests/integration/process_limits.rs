@@ -1,4 +1,5 @@
-//! Open files and memory of a process, however many clients connect and however slowly they are.
+//! A node's open files and memory stay bounded, no matter how many clients connect or how slow the
+//! clients are.
 //!
 //! `IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 cargo test --release -p kv-daemon --test integration
 //! idle_and_slow -- --nocapture` prints the latency of writes without and with these clients.
@@ -22,14 +23,14 @@ fn start_limited(setup: &Setup, files: u32) -> Daemon {
     setup.start_through(with_limit(&format!("-n {files}")))
 }
 
-/// A shell with this `ulimit` that runs its arguments.
+/// A shell command that sets `ulimit <limit>` and then runs the arguments appended to it.
 fn with_limit(limit: &str) -> Command {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("ulimit {limit} && exec \"$0\" \"$@\"")]);
     shell
 }
 
-/// Raises the limit of the test process itself.
+/// Raises the open-file limit of the test process itself.
 fn allow_open_files(files: u64) {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < files) {
@@ -49,7 +50,7 @@ fn idle_clients_leave_enough_files_for_the_log() {
     allow_open_files(1024);
     let connect = |_| TcpStream::connect(("127.0.0.1", setup.port)).expect("a connection");
     let _idle: Vec<TcpStream> = (0..800).map(connect).collect();
-    // The log needs new files for this.
+    // These writes are large enough that the log has to open new files.
     let value = vec![7; 1 << 20];
     for number in 0..20 {
         let target = format!("/kv/{number}");
@@ -103,7 +104,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     let leader = cluster.wait_leader();
     let port = cluster.ports()[leader];
     cluster.put(leader, "/kv/large", &vec![7; 8 << 20]);
-    let term = cluster.health(leader).expect("it runs").term;
+    let term = cluster.health(leader).expect("the leader runs").term;
     println!("writes before: {}", write_latencies(port));
 
     let idle_client = |_| TcpStream::connect(("127.0.0.1", port)).expect("a connection");
@@ -114,7 +115,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
         let _stop = SetOnDrop(&done);
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
-                slow.iter_mut().for_each(SlowClient::go_on);
+                slow.iter_mut().for_each(SlowClient::transfer_one_byte);
                 thread::sleep(Duration::from_millis(200));
             }
         });
@@ -124,7 +125,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
             write_latencies(port)
         );
     });
-    assert_eq!(cluster.health(leader).expect("it runs").term, term, "there was an election");
+    assert_eq!(cluster.health(leader).expect("a response").term, term, "there was an election");
     let memory = cluster.call(leader, &Request::get("/metrics"));
     let memory = memory.metric("process_resident_memory_bytes");
     println!("memory of the leader: {} MiB", memory >> 20);
@@ -136,7 +137,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     assert!(memory < 512 << 20, "{memory} bytes");
 }
 
-/// Writes 200 times per second for three seconds.
+/// Writes 200 times per second for three seconds, and returns the p50 and p99 latency as text.
 fn write_latencies(port: u16) -> String {
     let mut client = Connection::to(port);
     let mut latencies: Vec<Duration> = (0..600)
@@ -153,7 +154,8 @@ fn write_latencies(port: u16) -> String {
     format!("p50 {:.1?}, p99 {:.1?}", latencies[300], latencies[594])
 }
 
-/// A client that sends or reads a byte at a time, and connects again when the node gives up.
+/// A client that sends or reads a byte at a time, and connects again when the node closes the
+/// connection.
 struct SlowClient {
     port: u16,
     number: usize,
@@ -168,12 +170,12 @@ impl SlowClient {
             1 => "PUT /kv/slow HTTP/1.1\r\nhost: test\r\ncontent-length: 100000\r\n\r\n",
             _ => "GET /kv/large HTTP/1.1\r\nhost: test\r\n\r\n",
         };
-        connection.write_all(begin.as_bytes()).expect("the node has just accepted it");
+        connection.write_all(begin.as_bytes()).expect("the connection is still open");
         connection.set_nonblocking(true).expect("a socket");
         SlowClient { port, number, connection }
     }
 
-    fn go_on(&mut self) {
+    fn transfer_one_byte(&mut self) {
         let byte = &mut [b'x'];
         let done = match self.number % 3 {
             0 | 1 => self.connection.write(byte),

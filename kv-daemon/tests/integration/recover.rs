@@ -1,5 +1,5 @@
-//! `kv recover`: a majority of a cluster is lost for ever, and a new cluster continues with what is
-//! left. Real processes, with the commands that an operator types.
+//! `kv recover`: a majority of the nodes is lost for good, and a new cluster continues from a
+//! surviving data directory. The tests use real processes and the commands that an operator types.
 
 use std::fs;
 use std::net::TcpListener;
@@ -13,10 +13,10 @@ use crate::support::kv::{KvOutput, kv};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// How much the revisions rise.
+/// `kv recover` adds this number to every revision.
 const RAISED_BY: u64 = 1 << 32;
 
-/// Runs `kv recover`, as a script sees it.
+/// Runs `kv recover` on these directories and returns its exit code and output.
 fn recover(dirs: &[&Path], flags: &[&str]) -> KvOutput {
     let dirs = dirs.iter().map(|dir| dir.to_str().expect("text"));
     let args: Vec<&str> =
@@ -48,17 +48,17 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     for n in 0..50 {
         cluster.put(n % 3, &format!("/kv/{n}"), n.to_string().as_bytes());
     }
-    let last = cluster.health(cluster.others(0)[0]).expect("it runs").commit_index;
+    let last = cluster.health(cluster.others(0)[0]).expect("node2 runs").commit_index;
     cluster.wait_health(0, "has the last key", |health| last <= health.applied_index);
     let ports = cluster.ports();
     let revision_before = revision(ports[0], "49");
     cluster.kill_all();
     for lost in [1, 2] {
-        fs::remove_dir_all(cluster.setup(lost).data.clone()).expect("the data of a killed node");
+        fs::remove_dir_all(cluster.setup(lost).data.clone()).expect("the data can be deleted");
     }
     let old = cluster.setup(0).data.clone();
     let new = old.with_file_name("node1.recovered");
-    let everything = || (contents(&old), fs::read(old.join("LOCK")).expect("it was running"));
+    let everything = || (contents(&old), fs::read(old.join("LOCK")).expect("a lock file"));
     let before = everything();
 
     let shown = recover(&[&old], &[]);
@@ -75,7 +75,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     assert_eq!(everything(), before, "the old directory was changed");
     assert_refused(&recover(&[&old], &["--yes"]), &["node1.recovered exists already"]);
 
-    // The new directory serves everything, alone.
+    // A single node started on the recovered directory serves all keys.
     let setup = cluster.setup(0);
     (setup.data, setup.peers) = (new, Vec::new());
     cluster.start_node(0);
@@ -84,7 +84,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     assert_eq!(revision(ports[0], "49"), revision_before + RAISED_BY);
     let condition = format!("If-Match: \"{revision_before}\"");
     let (headers, put) = ([condition.as_str()], Request::put("/kv/49", b"x"));
-    assert_eq!(cluster.call(0, &put.with(&headers)).status, 412, "an old revision must not fit");
+    assert_eq!(cluster.call(0, &put.with(&headers)).status, 412, "old revisions must not match");
     cluster.put(0, "/kv/color", b"blue");
 
     for i in [1, 2] {
@@ -106,17 +106,17 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
 
     // The survivor is started on its old directory. It finds the new nodes at the addresses of its
     // old peers, but neither side accepts the other.
-    let ours = cluster.health(0).expect("it runs").cluster.expect("it has a cluster");
+    let ours = cluster.health(0).expect("node1 runs").cluster.expect("a cluster id");
     let mut outdated = Setup::new(cluster.sandbox.root(), "node1", cluster.sandbox.port());
     outdated.data = old;
     outdated.peers = ports[1..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut outdated = outdated.start();
     outdated.wait_alive();
     outdated.wait_log(&ours);
-    wait_until("it says that its peers are in another cluster", || {
+    wait_until("the outdated node reports that its peers are in another cluster", || {
         outdated.health().is_some_and(|health| health["status"].to_string().contains(&ours))
     });
-    let refused = outdated.call(&Request::put("/kv/color?timeout=1s", b"green")).expect("it runs");
+    let refused = outdated.call(&Request::put("/kv/color?timeout=1s", b"green")).expect("a reply");
     assert!(matches!(refused.status, 503 | 504), "{refused:?}");
     assert_eq!(voters(&cluster, 0), 3);
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
@@ -135,7 +135,7 @@ fn the_directory_with_the_newest_log_is_the_best() {
     let process = cluster.daemon(0).id().to_string();
     assert_refused(&recover(&[&dirs[0]], &["--yes"]), &["in use by process", &process]);
     assert_refused(&recover(&[&dirs[2]], &["--yes"]), &["still runs", "127.0.0.1", "node"]);
-    let last = cluster.health(1).expect("it runs").commit_index;
+    let last = cluster.health(1).expect("node2 runs").commit_index;
     cluster.wait_health(0, "has the last value", |health| last <= health.applied_index);
     cluster.kill(1);
     assert_refused(&recover(&[&dirs[2]], &[]), &["still runs", "node1"]);
@@ -169,7 +169,7 @@ fn what_cannot_be_recovered_is_refused() {
     assert_refused(&recover(&[&one, &one], &["--yes"]), &["named twice"]);
     let missing = sandbox.path("missing");
     assert_refused(&recover(&[&missing], &["--yes"]), &["missing: ", "no data of a node"]);
-    assert!(!missing.exists(), "it was created");
+    assert!(!missing.exists(), "the missing directory was created");
 
     let damaged = find_in_log(&one, &[7; 6000]).plus(3000);
     damaged.flip();
@@ -179,7 +179,8 @@ fn what_cannot_be_recovered_is_refused() {
     assert!(!one.with_file_name("node1.recovered").exists());
 }
 
-/// A removed node may still run: it cannot be part of a majority.
+/// A removed node that is still running does not block the recovery, because it cannot be part of a
+/// majority of the old cluster.
 #[test]
 fn a_removed_node_that_runs_is_no_reason_to_refuse() {
     let mut cluster = Cluster::start(3, &[]);
@@ -197,7 +198,9 @@ fn a_removed_node_that_runs_is_no_reason_to_refuse() {
     assert_eq!(recovered.code, Some(0), "{recovered:?}");
 }
 
-/// A member with TLS refuses the question who it is, and a frozen one does not answer.
+/// Recovery is refused if a program listens at a member's address but does not identify itself. The
+/// program could be that member: a member with TLS rejects the query, and a paused member never
+/// answers it.
 #[test]
 fn a_program_at_the_address_of_a_member_may_be_that_member() {
     let sandbox = Sandbox::new();

@@ -1,4 +1,5 @@
-//! Tokens, and TLS between clients and nodes: who is served, who is not, and new certificates under load.
+//! Tests tokens and TLS: which clients and nodes are accepted or refused, and renewing certificates
+//! under load.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,8 +23,9 @@ fn new_token(file: &str, name: &str, arguments: &[&str]) -> String {
     kv(&[&["token", "new", name, "--file", file], arguments].concat()).text().trim().to_owned()
 }
 
-/// What a request needs: `-` nothing, `r` reading, `w` writing, `a` an admin, `n` another node. Then whether a client that
-/// may only use other keys is refused (`x`).
+/// Method, target and required role of each endpoint: `-` = no token, `r` = reader, `w` = writer,
+/// `a` = admin, `n` = another node. A trailing `x` means that a token restricted to a different key
+/// prefix is refused.
 const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/kv/app/a", "rx"),
     ("PUT", "/kv/app/a", "wx"),
@@ -83,10 +85,11 @@ fn every_endpoint_checks_who_asks() {
     let other = token("other", &["--role", "write", "--prefix", "log/"]);
     // The container image sets `--insecure`, which must not weaken tokens.
     let node = OneNode::start(&format!("--insecure --auth-file {file}"));
-    // Without a body, all writes except of keys are invalid, so nothing is changed. They are refused before that.
+    // Admin requests are sent without a body, so they cannot reconfigure the cluster. That is
+    // enough, because the token is checked before the body.
     let ask = |method: &str, target: &str, token: &str| {
         let authorization = format!("Authorization: Bearer {token}");
-        // A watch would not end.
+        // A valid watch would never end, so watches get an invalid `Last-Event-ID`.
         let headers: &[&str] = match (token, target.starts_with("/watch")) {
             ("", _) => &[],
             (_, false) => &[&authorization],
@@ -136,7 +139,7 @@ fn every_endpoint_checks_who_asks() {
         |token: &str| node.ask("GET", "/leases/99", &[&bearer(token)], b"").json()["keys"].clone();
     assert_eq!(keys(&reader), json!([{"key": "app/b"}]));
     assert_eq!(keys(&other), json!([]));
-    // A path without a token is not even named.
+    // The endpoints for other nodes are refused even with an admin token.
     for path in ["/raft/hello", "/raft/control", "/raft/propose", "/raft/request-vote"] {
         assert_eq!(ask("GET", path, &admin), 403, "{path}");
     }
@@ -162,7 +165,7 @@ fn every_endpoint_checks_who_asks() {
         }
     }
 
-    // A new file is used without a restart.
+    // Changes to the token file take effect without a restart.
     let late = token("late", &["--role", "write", "--prefix", "late/"]);
     wait_until("the new token is known", || ask("PUT", "/kv/late/a", &late) == 201);
     assert_eq!(ask("PUT", "/kv/late", &late), 403);
@@ -170,7 +173,7 @@ fn every_endpoint_checks_who_asks() {
     thread::sleep(Duration::from_millis(1500));
     assert_eq!(ask("PUT", "/kv/late/a", &late), 200, "the old tokens stay");
 
-    // `kv` with a token for some keys can still use a lock.
+    // `kv` is refused without a token, and can take a lock with a writer's token.
     let port = node.port().to_string();
     let run = |token: &str, arguments: &[&str]| {
         let mut run = command(&[&["-p", &port], arguments].concat());
@@ -199,10 +202,10 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
         |name| format!("Authorization: Bearer {}", new_token(&file, name, &["--role", "write"]));
     let stays = bearer("stays");
     let one_token = fs::read(&file).unwrap();
-    // An editor has removed the end of the line.
+    // Simulate a text editor that strips the final newline.
     fs::write(&file, one_token.trim_ascii_end()).unwrap();
     let leaves = bearer("leaves");
-    // The node would not start with this line.
+    // `kv token new` rejects this prefix, because a node would not start with it in the file.
     assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
     let node = OneNode::start(&format!("--auth-file {file}"));
     for (token, revision) in [(&stays, 2), (&leaves, 3), (&stays, 2)] {
@@ -221,7 +224,7 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
     let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{leaves}\r\ncontent-length: 1\r\n\r\n");
     upload.send(head.as_bytes()).unwrap();
     let watches = || node.ask("GET", "/metrics", &[&stays], b"").metric("kv_watchers");
-    wait_until("both wait", || watches() == 2);
+    wait_until("the watch and the long poll are waiting", || watches() == 2);
     fs::write(&file, one_token).unwrap();
     wait_until("the watch has ended", || watches() == 1);
     node.ask("PUT", "/kv/a", &[&stays], b"secret");
@@ -230,7 +233,8 @@ fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
     assert_eq!(upload.receive("PUT").unwrap().status, 401);
 }
 
-/// The directory of a test, with authorities and certificates.
+/// Creates a temporary directory with certificate authorities and certificates. Also returns a
+/// function that maps a file name to its path in that directory.
 fn certificates() -> (TempDir, impl Fn(&str) -> String) {
     let dir = TempDir::new().unwrap();
     let path = dir.path().to_owned();
@@ -238,7 +242,7 @@ fn certificates() -> (TempDir, impl Fn(&str) -> String) {
     (dir, move |name: &str| path.join(name).display().to_string())
 }
 
-/// The flags with the paths of the files.
+/// Replaces each file name among the flags with its full path.
 fn with_paths(flags: &[&str], file: &impl Fn(&str) -> String) -> Vec<String> {
     flags.iter().map(|it| if it.starts_with('-') { (*it).to_owned() } else { file(it) }).collect()
 }
@@ -262,7 +266,7 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
     cluster.call(next, &Request::post("/cluster/snapshot", b""));
     cluster.daemon(next).wait_log("audit] somebody at 127.0.0.1: POST /cluster/snapshot: 200");
 
-    // The certificate of a client does not make a node. Both had the same authority.
+    // A node that presents a client's certificate is not accepted as a peer.
     let good_flags = cluster.setup(leader).flags.clone();
     for flag in &mut cluster.setup(leader).flags {
         *flag =
@@ -270,7 +274,7 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
     }
     cluster.start_node(leader);
     cluster.daemon(next).wait_log("a valid certificate of the same authority");
-    assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "it finds no leader");
+    assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "no leader is found");
     cluster.setup(leader).flags = good_flags;
     cluster.kill(leader);
     cluster.start_node(leader);
@@ -299,7 +303,7 @@ fn certificates_are_renewed_under_load() {
     setup.flags = with_paths(&flags, &file);
     let node = setup.start();
     let (port, ca) = (setup.port.to_string(), file("ca.pem"));
-    // The clients keep their certificate.
+    // The clients use a copy of their certificate, which the renewals below do not overwrite.
     let (cert, key) = (file("mine.pem"), file("mine-key.pem"));
     fs::copy(file("client.pem"), &cert).unwrap();
     fs::copy(file("client-key.pem"), &key).unwrap();
@@ -308,9 +312,11 @@ fn certificates_are_renewed_under_load() {
     let shown =
         kv(&[&secure[..], &["cluster-status", "--format", "json"]].concat()).json().to_string();
     assert!(shown.contains("https://"), "{shown}");
-    // Without a certificate, with another authority, and without TLS.
+    // Three clients fail: one has no certificate, one does not trust the node's authority, and one
+    // uses no TLS.
     let url = format!("https://127.0.0.1:{port}");
-    // In TLS 1.3 the refusal arrives after the handshake: before the request is sent (3), or after (6).
+    // In TLS 1.3 the refusal arrives after the handshake: before the request is sent (exit code 3)
+    // or after it (exit code 6).
     let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
     assert!(matches!(refused.code, Some(3 | 6)) && refused.out.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));
@@ -325,7 +331,7 @@ fn certificates_are_renewed_under_load() {
                 scope.spawn(move || {
                     let mut requests = 0;
                     while !is_done.load(Ordering::Relaxed) {
-                        // Each has a connection of its own.
+                        // Each run of `kv` opens a new connection.
                         let name = format!("client/{client}");
                         let put = kv(&[&secure[..], &["put", &name, "1"]].concat());
                         if put.code != Some(0) {
@@ -348,7 +354,7 @@ fn certificates_are_renewed_under_load() {
             assert!(0 < client.join().unwrap().expect("no request fails"));
         }
     });
-    // After a change of the authorities, only the new files are of use.
+    // Replace the authorities too. The node must pick up the new files without a restart.
     fs::remove_file(file("ca-key.pem")).unwrap();
     fs::remove_file(file("client-ca-key.pem")).unwrap();
     assert_eq!(kv(&["dev", "certs", dir.path().to_str().unwrap()]).code, Some(0));

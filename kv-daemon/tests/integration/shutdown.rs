@@ -12,7 +12,7 @@ use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 use rustix::process::Signal;
 
-/// Ctrl-C sends SIGINT.
+/// The signals are SIGTERM and SIGINT (which Ctrl-C sends).
 #[test]
 fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
     let sandbox = Sandbox::new();
@@ -20,7 +20,7 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut daemon = setup.start();
         daemon.wait_ready();
-        wait_until("it prints how to try it", || {
+        wait_until("the node prints an example request", || {
             daemon.stdout().contains("try: curl -X PUT http://")
         });
         if signal == Signal::INT {
@@ -32,7 +32,8 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
     }
 }
 
-/// As after Ctrl-S in a terminal, or if the program at the other end of a pipe hangs.
+/// Writing to stderr blocks in this test, as it does after Ctrl-S in a terminal or when the program
+/// at the other end of a pipe hangs.
 #[test]
 fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     let (unread, mut full) = pipe().expect("a pipe");
@@ -61,20 +62,21 @@ fn a_node_that_is_waiting_for_its_peers_stops() {
 fn a_follower_stops_without_an_election() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
     let leader = cluster.wait_leader();
-    let before = cluster.health(leader).expect("it runs");
+    let before = cluster.health(leader).expect("the leader runs");
     let load = Load::start(&cluster.ports());
     let follower = cluster.others(leader)[0];
     cluster.stop(follower);
     load.wait_acknowledged();
-    let after = cluster.health(leader).expect("it runs");
+    let after = cluster.health(leader).expect("the leader runs");
     assert_eq!((before.term, after.role.as_str()), (after.term, "leader"));
     cluster.start_node(follower);
     cluster.wait_leader();
     load.check();
 }
 
-/// A stopping leader waits only about a second for its successor, and two for its requests. On a
-/// busy machine this can be too short. Then its log says so, and the test tries again.
+/// A stopping leader waits only about a second for its successor, and two seconds for requests in
+/// progress. On a busy machine this can be too short. If the leader's log reports that, the test
+/// tries again.
 #[test]
 fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
     // The timeout is long, so that the new leader comes from a transfer and not from an election.
@@ -83,8 +85,8 @@ fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
         let leader = cluster.wait_leader();
         let port = cluster.ports()[leader];
         let mut upload = Connection::to(port);
-        upload.begin_chunked_put("/kv/color").expect("it accepts the upload");
-        upload.send_chunk(b"bl").expect("it accepts the upload");
+        upload.begin_chunked_put("/kv/color").expect("the leader accepts the upload");
+        upload.send_chunk(b"bl").expect("the leader accepts the upload");
         wait_until("the upload has started", || {
             // The request for the metrics is counted as well.
             2 <= cluster.call(leader, &Request::get("/metrics")).metric("kv_http_inflight")
@@ -141,7 +143,7 @@ fn a_node_stops_although_its_peers_are_dead() {
     let write = thread::spawn(move || stuck.call(&Request::put("/kv/color", b"blue")));
     assert_eq!(cluster.daemon(leader).terminate(), Exit::Code(0));
     if let Ok(answer) = write.join().expect("the client does not panic") {
-        assert!(500 <= answer.status, "it cannot have been committed: {}", answer.text());
+        assert!(500 <= answer.status, "the write cannot have been committed: {}", answer.text());
         let outcome = answer.json()["outcome"].as_str().map(str::to_owned);
         assert!(matches!(outcome.as_deref(), Some("unknown" | "not_applied")), "{}", answer.text());
     }

@@ -1,7 +1,8 @@
-//! Watches: every change comes once and in order, whatever the client and the nodes do.
+//! Watches: every change is delivered exactly once and in order, even if the client reconnects or
+//! nodes are killed.
 //!
-//! `RECONNECTS=1000 KILLS=30 cargo test --release -p kv-daemon --test integration watch -- --nocapture` runs the long
-//! form.
+//! `RECONNECTS=1000 KILLS=30 cargo test --release -p kv-daemon --test integration watch --
+//! --nocapture` runs a longer version.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -36,7 +37,7 @@ impl Stream {
         stream
     }
 
-    /// Everything that was received until now, at least up to this text.
+    /// Reads until the text `end` has arrived. Returns everything received so far.
     fn read_until(&mut self, end: &str) -> &str {
         let mut buffer = [0; 4096];
         while !self.received.contains(end) {
@@ -73,7 +74,7 @@ fn events_have_ids_from_which_a_client_can_continue() {
         "{deleted}"
     );
 
-    // In the middle of a transaction, after it, and from a revision.
+    // Resume in the middle of the transaction, then after it, then from a given revision.
     let mut rest = Stream::open(node.port(), "", "last-event-id: 3.0\r\n");
     assert!(rest.read_until("id:4.0").contains("id:3.1"));
     let mut rest = Stream::open(node.port(), "", "last-event-id: 3\r\n");
@@ -109,7 +110,7 @@ fn a_read_can_wait_for_a_change() {
         waiting.join().unwrap()
     });
     assert_eq!((waited.text(), waited.header("etag")), ("2", "\"4\""));
-    assert_eq!(node.get("/kv/a?wait=1m&index=2").text(), "2", "it has changed already");
+    assert_eq!(node.get("/kv/a?wait=1m&index=2").text(), "2", "the key has already changed");
     assert_eq!(node.get("/kv/a?wait=10ms&index=9").text(), "2");
     assert_eq!(node.get("/kv/a?wait=10ms").status, 400);
 }
@@ -152,7 +153,7 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
     let (mut events, deadline) = (Vec::new(), tokio::time::Instant::now() + TIMEOUT);
     while events.len() < count {
         let next = tokio::time::timeout_at(deadline, watcher.next()).await;
-        match next.expect("the events come").expect("the watch goes on") {
+        match next.expect("the events arrive in time").expect("the watch goes on") {
             Ok(event) => events.push(event),
             Err(Error::Unavailable(_)) => {}
             Err(error) => panic!("{error}"),
@@ -216,30 +217,32 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
         stop.store(true, Ordering::Relaxed);
         let last = acknowledged.load(Ordering::Relaxed);
         println!("{} events were seen, {last} revisions were acknowledged", next.revision - 2);
-        // What was acknowledged in the meantime comes too.
+        // Writes that were acknowledged after the watcher's last event must be delivered too.
         let missing = (last + 1).saturating_sub(next.revision) as usize;
         let events = handle.block_on(next_events(client, next, missing));
         assert!(events.iter().map(|event| event.id.revision).eq(next.revision..=last));
     });
 }
 
-/// Otherwise a client that waits for a change of an old key would ask again and again.
+/// A long poll waits even if the key's last change has been compacted out of the history. If it
+/// returned at once, a client waiting on an old key would poll in a busy loop.
 #[test]
 fn a_long_poll_waits_although_the_last_change_of_the_key_is_forgotten() {
     let node = OneNode::start("--quota 1MiB");
     node.put("/kv/old", b"1");
-    wait_until("its change is forgotten", || {
+    wait_until("the key's last change is compacted", || {
         node.put("/kv/other", &[b'x'; 60_000]);
         node.get("/kv/old?rev=2").status == 410
     });
     let begin = Instant::now();
     assert_eq!(node.get("/kv/old?wait=300ms&index=2").text(), "1");
     assert!(Duration::from_millis(300) <= begin.elapsed());
-    assert_eq!(node.get("/kv/old?wait=1m&index=1").text(), "1", "it has changed since then");
+    assert_eq!(node.get("/kv/old?wait=1m&index=1").text(), "1", "changed after index 1");
 }
 
-/// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers -- --nocapture` shows what idle
-/// watchers cost, and how soon a change reaches 1000 others.
+/// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers --
+/// --nocapture` shows what idle watchers cost, and how soon a change reaches 1000 more watchers,
+/// all on the same key.
 #[test]
 fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
     let mut cluster = Cluster::start(1, &[]);
@@ -276,7 +279,7 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
     let node = OneNode::start("--quota 1MiB");
     let mut quiet = Stream::open(node.port(), "key=quiet", "");
     quiet.read_until("event:progress");
-    wait_until("what happened since it began is forgotten", || {
+    wait_until("the history is compacted past the start of the watch", || {
         thread::sleep(Duration::from_millis(50));
         node.put("/kv/busy", &[b'x'; 2000]);
         node.get("/kv/busy?rev=2").status == 410

@@ -9,10 +9,10 @@
 //!                                 an append, or the data of a snapshot chunk
 //! ```
 //!
-//! Integers are little-endian. The entries of an append follow `prev` without a gap, so their
-//! indexes are not sent. [`FrameDecoder::decode`] returns only messages that are possible: terms
-//! never decrease, memberships are valid, chunks lie inside their snapshot. Whether a message is
-//! *true* is for the core to decide.
+//! Integers are little-endian. The entries of an append directly follow its `prev` position, so
+//! their indexes are not sent. [`FrameDecoder::decode`] returns only well-formed messages: terms
+//! never decrease, memberships are valid, chunks lie inside their snapshot. The consensus core
+//! checks whether a message is consistent with the node's state.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use crate::write::SnapshotMeta;
 
 /// The largest frame that any valid [`Config`](crate::config::Config) allows, a little more than 1
 /// GiB. This node's own settings do not limit the frames of its peers: a follower that refused the
-/// large entries of its leader could never continue.
+/// large entries of its leader could never catch up.
 pub const FRAME_BYTES_MAX: usize = ENTRY_BYTES_LIMIT as usize + HEAD_BYTES_MAX + (1 << 20);
 
 /// Bytes of a frame that `len` does not count.
@@ -47,15 +47,15 @@ pub struct FrameDecoder {
 ///
 /// # Panics
 ///
-/// When the entries of the message have a gap, when its head is longer than [`HEAD_BYTES_MAX`], or
-/// when the frame has 4 GiB or more.
+/// When the entries of the message have a gap, when its head (the message without payloads) is
+/// longer than [`HEAD_BYTES_MAX`], or when the frame has 4 GiB or more.
 pub fn encode_frame(cluster: ClusterId, message: &Message, out: &mut BytesMut) {
     let large = encode_frame_without_large(cluster, message, usize::MAX, out);
     assert!(large.is_empty(), "no payload is that large");
 }
 
 /// Like [`encode_frame`], but leaves out payloads of `large_min` bytes or more, which are too large
-/// to copy. Returns them in order, each with its position in `out`.
+/// to copy. Returns those payloads in order, each with the offset in `out` at which it belongs.
 pub(super) fn encode_frame_without_large(
     cluster: ClusterId,
     message: &Message,
@@ -109,8 +109,8 @@ impl FrameDecoder {
     /// belongs to; `None` when it is not complete yet. After an error the rest of the stream cannot
     /// be decoded.
     ///
-    /// Each payload is copied into a buffer of its own: a slice of `buffer` would keep the whole of
-    /// it in memory for as long as the entry exists.
+    /// Each payload is copied into a buffer of its own: a slice would keep all of `buffer` in
+    /// memory for as long as the entry exists.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<(ClusterId, Message)>, Malformed> {
         let Some(len) = buffer.get(..4) else { return Ok(None) };
         let len = u32_of(len) as usize;
@@ -125,8 +125,8 @@ impl FrameDecoder {
         }
         let whole = PREFIX_BYTES + len;
         let read = read_frame(&buffer[..whole]);
-        // `advance` instead of `split_to`: no part of the buffer is kept, so it need not become
-        // shared.
+        // `advance` instead of `split_to`: no part of the frame is kept, and `split_to` would make
+        // the buffer reference-counted for nothing.
         buffer.advance(whole);
         read.map(Some)
     }
@@ -260,7 +260,8 @@ fn split_body(body: &Body) -> (HeadBody, Vec<Bytes>) {
     (head, payloads)
 }
 
-/// The reverse of [`split_body`]. `term` is the sender's: its log has no entry of a later term.
+/// The reverse of [`split_body`]. `term` is the sender's current term, so the sender's log cannot
+/// hold an entry of a later term.
 fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<Body, Malformed> {
     Ok(match head {
         HeadBody::PreVote { last } => {
@@ -359,8 +360,8 @@ fn check_position(what: &str, position: LogPosition, term: Term) -> Result<LogPo
     validate_position(what, position)
 }
 
-/// The CRC of a frame, without its CRC field, and of the payloads that belong at these positions in
-/// it.
+/// Computes the CRC of a frame, skipping its CRC field. `large` lists the payloads that were left
+/// out of `frame`, each with the offset at which it belongs; the CRC covers them too.
 fn frame_crc<'a>(frame: &[u8], large: impl IntoIterator<Item = (usize, &'a Bytes)>) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&frame[..4]);

@@ -13,12 +13,13 @@ use crate::types::ClusterId;
 /// that a batch of them is a single slice.
 const LARGE_BYTES_MIN: usize = 32 << 10;
 
-/// Encoded frames, in order, in as few slices as is sensible.
+/// A queue of encoded frames. Small payloads are copied into one buffer; large payloads are shared
+/// and become separate slices of a vectored write.
 #[derive(Debug, Default)]
 pub struct FrameBuffer {
     /// Everything but large payloads.
     bytes: BytesMut,
-    /// Large payloads, each with its position in `bytes`.
+    /// Large payloads, each with the offset in `bytes` at which it belongs.
     large: VecDeque<(usize, Bytes)>,
     len: usize,
 }
@@ -27,7 +28,7 @@ impl FrameBuffer {
     /// Appends the frame of `message`.
     ///
     /// # Panics
-    /// As [`encode_frame`](super::encode_frame).
+    /// In the same cases as [`encode_frame`](super::encode_frame).
     pub fn put(&mut self, cluster: ClusterId, message: &Message) {
         let before = self.bytes.len();
         let large = encode_frame_without_large(cluster, message, LARGE_BYTES_MIN, &mut self.bytes);
@@ -46,7 +47,7 @@ impl FrameBuffer {
         self.len == 0
     }
 
-    /// What to write next, in order.
+    /// The unwritten bytes, in order, as slices for a vectored write.
     pub fn slices(&self) -> Vec<IoSlice<'_>> {
         let mut slices = Vec::with_capacity(1 + 2 * self.large.len());
         let mut done = 0;
@@ -63,7 +64,7 @@ impl FrameBuffer {
     /// Removes the first `written` bytes.
     ///
     /// # Panics
-    /// When there are fewer.
+    /// When the buffer holds fewer than `written` bytes.
     pub fn advance(&mut self, mut written: usize) {
         assert!(written <= self.len, "{written} bytes written of {}", self.len);
         self.len -= written;

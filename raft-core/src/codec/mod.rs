@@ -1,9 +1,9 @@
 //! Encodes values as bytes, for the log and for the network. This is the only module that uses
 //! bincode.
 //!
-//! Bytes from outside become valid values, or [`Malformed`] with a reason. Decoding them never
-//! panics, and never allocates much more memory than there are bytes (for a moment up to
-//! [`HEAD_BYTES_MAX`]). This module does not access files or sockets.
+//! Decoding untrusted bytes returns either a valid value or [`Malformed`] with a reason. It never
+//! panics, and never allocates much more than the size of the input, apart from temporary
+//! allocations of up to [`HEAD_BYTES_MAX`]. This module does not access files or sockets.
 //!
 //! bincode is used in its simplest form: little-endian integers of fixed width; lengths are u64,
 //! enum variants are u32 in the order of their declaration, an option is one byte and the value. A
@@ -36,12 +36,12 @@ use crate::write::SnapshotMeta;
 /// The maximum length of a value that bincode encodes: heads and memberships, never payloads.
 pub const HEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Enough for most heads: that of a heartbeat has 68 bytes.
+/// The capacity to reserve for a head. Most heads fit: a heartbeat's head has 68 bytes.
 const HEAD_BYTES_USUAL: usize = 128;
 
 /// The highest term of a message, and the highest index of an entry or a snapshot. Anything higher
-/// is refused as malformed, so that incrementing one never overflows. No cluster gets that far: it
-/// takes 292 years with one step per nanosecond.
+/// is refused as malformed, so that incrementing a term or an index never overflows. No cluster
+/// gets that far: it would take 292 years at one increment per nanosecond.
 const PLAUSIBLE_MAX: u64 = u64::MAX / 2;
 
 const KIND_NOOP: u8 = 1;
@@ -60,8 +60,8 @@ pub fn encode_payload(payload: &Payload) -> (u8, Bytes) {
     }
 }
 
-/// Decodes a payload of this kind. A command keeps `bytes` itself: pass a buffer of its own,
-/// because a slice keeps the whole buffer it belongs to in memory.
+/// Decodes a payload of this kind. A command holds on to `bytes` without copying, so do not pass a
+/// slice of a larger buffer: the whole buffer would stay in memory.
 pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
     match kind {
         KIND_NOOP if bytes.is_empty() => Ok(Payload::Noop),
@@ -75,12 +75,14 @@ pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
     }
 }
 
-/// Encodes the description of a snapshot, for its mark in the log and for the header of its file.
+/// Encodes the metadata of a snapshot, for the log record that refers to the snapshot and for the
+/// header of the snapshot file.
 pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Bytes {
     encode_value(meta).into()
 }
 
-/// The reverse of [`encode_snapshot_meta`]. The position is above 0, and the membership is valid.
+/// The reverse of [`encode_snapshot_meta`]. Also checks that the index is above 0 and that the
+/// membership is valid.
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
     validate_meta(decode_value(bytes, "a snapshot's meta")?)
 }
@@ -124,7 +126,8 @@ fn validate_meta(meta: SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     Ok(SnapshotMeta { membership, ..meta })
 }
 
-/// Index 0 and term 0 belong together: both the first term and the first index are 1.
+/// Checks that the index is not implausibly high, and that index and term are either both 0 or both
+/// positive: indexes and terms of real entries start at 1.
 fn validate_position(what: &str, position: LogPosition) -> Result<LogPosition, Malformed> {
     if PLAUSIBLE_MAX < position.index.0 {
         return Err(Malformed::new(format!("{what} at {position}, which no log reaches")));

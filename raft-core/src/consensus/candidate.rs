@@ -1,5 +1,6 @@
 //! Elections (thesis 3.4, 3.6.1) with pre-vote (thesis 9.6): a node first asks whether it could
-//! win, without disturbing anybody, and only then asks for votes.
+//! win, without disturbing anybody, and only then asks for votes. "Thesis" is Ongaro's Raft
+//! dissertation; the numbered pitfalls are listed in `docs/raft.md`.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -18,8 +19,9 @@ pub(crate) struct Campaign {
     pub(crate) deadline: Time,
     /// The answers so far, without our own vote.
     votes: BTreeMap<NodeId, bool>,
-    /// The id of the first request of this campaign. An answer to an earlier one may be from before
-    /// a crash: granted in this term, but for a log that this node no longer has.
+    /// The id of the first request of this campaign. Answers to earlier requests are ignored: they
+    /// may date from before a crash, and grant a vote in this term for a log that this node has
+    /// since lost.
     first_request: u64,
 }
 
@@ -50,9 +52,9 @@ impl Raft {
     pub(crate) fn start_pre_vote(&mut self) {
         let common = &mut self.common;
         if !common.may_campaign() || common.snapshots.installing() || common.is_vote_unsynced() {
-            // A node must not lead while a snapshot replaces its log. While our vote waits for a
-            // slow disk, the candidate that gets it may still win. A node that is not a voter
-            // cannot win: it only asks whether it is still a member.
+            // Do not campaign now. A node must not lead while a snapshot replaces its log. If our
+            // vote is not synced yet, the candidate we voted for may still win. A non-voter cannot
+            // win: it sends pre-votes only to learn whether it is still a member.
             let deadline = common.new_election_deadline();
             if !common.may_campaign() && !common.is_removed() {
                 let last = common.last();
@@ -75,8 +77,8 @@ impl Raft {
         let lost = self.leader();
         let campaign = Campaign::new(&mut self.common);
         let before = mem::replace(&mut self.role, Role::PreCandidate(campaign));
-        // Without a majority this is repeated again and again. Operators only need to see the first
-        // time.
+        // Without a majority, the pre-vote repeats indefinitely. Only the first attempt is reported
+        // to operators.
         let is_first = !matches!(before, Role::PreCandidate(_));
         let common = &mut self.common;
         common.report(is_first, |c| match lost {
@@ -89,9 +91,10 @@ impl Raft {
         self.count_pre_votes();
     }
 
-    /// Nobody has won in time: starts again with a pre-vote. But a candidate that nobody has
-    /// refused asks again in the current term. The missing answers may be lost, or wait for slow
-    /// disks, and a new term would only give these disks another vote to write.
+    /// Handles the timeout of a campaign, normally by starting over with a pre-vote. But a
+    /// candidate that nobody has refused, or whose own vote is not synced yet, asks again in the
+    /// current term. The missing answers may be lost, or wait for slow disks, and a new term would
+    /// only give these disks another vote to write.
     pub(crate) fn campaign_timed_out(&mut self) {
         let Raft { common, role } = self;
         if let Role::Candidate(campaign) = role
@@ -100,7 +103,8 @@ impl Raft {
             campaign.deadline = common.new_election_deadline();
             common.note(|_| String::from("no refusal, but too few votes -> ask again"));
             let last = common.last();
-            // Even if a transfer started it, this is now an ordinary election.
+            // The retry is an ordinary election, even if a leadership transfer started the
+            // campaign.
             let body = || Body::RequestVote { last, transfer: false };
             return common.ask_voters(|voter| !campaign.votes.contains_key(&voter), body);
         }
@@ -118,8 +122,8 @@ impl Raft {
             // The leader of a term asks for pre-votes only after it has stepped down.
             self.become_follower(term, None, "the leader asks for pre-votes");
             self.common.leader_contact = None;
-            // Perhaps only this node can win. It keeps its election deadline, so that it waits no
-            // longer than for a leader that has fallen silent.
+            // This node may be the only one that can win. Keep the old election deadline, so that
+            // it campaigns no later than if the leader had simply gone silent.
             if let Role::Follower(follower) = &mut self.role {
                 follower.election_deadline = election_deadline;
             }
@@ -164,7 +168,7 @@ impl Raft {
     }
 
     /// Starts a new term and asks for votes. The requests are sent before our own vote is durable,
-    /// but that vote counts only once it is.
+    /// but this node becomes leader only after that vote is synced.
     pub(crate) fn start_election(&mut self, transfer: bool) {
         let common = &mut self.common;
         assert!(common.may_campaign(), "only voters campaign");
@@ -254,15 +258,16 @@ impl Common {
         self.hard_state.vote.is_some() && !self.out.hard_state_durable()
     }
 
-    /// Answers a pre-vote, or a request for a vote that is ignored because there is a leader. If
-    /// the sender is no longer a member, the answer says so.
+    /// Answers a pre-vote. Also answers a vote request that is ignored because there is a leader.
+    /// If the sender is no longer a member, the answer says so.
     pub(crate) fn answer_pre_vote(&mut self, request: &Message, granted: bool) {
         let Message { from, id, term, .. } = *request;
         let removed = self.removal_of(from);
         self.reply(from, id, Body::PreVoteReply { granted, request_term: term, removed });
     }
 
-    /// Sends a request to every other voter, outgoing ones included, that `is_asked` selects.
+    /// Sends a request to each other voter for which `is_asked` returns true. During a membership
+    /// change, this includes the voters of the outgoing membership.
     fn ask_voters(&mut self, is_asked: impl Fn(NodeId) -> bool, body: impl Fn() -> Body) {
         let membership = self.membership();
         let voters: Vec<NodeId> =

@@ -1,5 +1,4 @@
-//! The inputs and outputs of the core: what may happen to it ([`Event`]), and what it asks for
-//! ([`Effects`]).
+//! The inputs ([`Event`]) and outputs ([`Effects`]) of the consensus core.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use crate::types::{
 };
 use crate::write::{SnapshotMeta, Write};
 
-/// Something that happened.
+/// An input to the core.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Time has passed. Needed when [`deadline`](super::Raft::deadline) is reached, harmless
@@ -34,11 +33,11 @@ pub enum Event {
     },
     /// This write and all before it are synced.
     Persisted(WriteId),
-    /// A received snapshot did not match its meta, and was not installed. Comes before the
+    /// A received snapshot did not match its metadata, and was not installed. Comes before the
     /// `Persisted` of the write that asked for the installation.
     InstallFailed(LogPosition),
-    /// The disk has no room for a snapshot that is being received, and what was stored of it is
-    /// removed. Comes before the `Persisted` of the write that brought its last chunk.
+    /// The disk has no room for a snapshot that is being received, and the partial snapshot was
+    /// deleted. Comes before the `Persisted` of the write that carried the most recent chunk.
     NoSpaceForSnapshot(LogPosition),
     /// The state machine now holds the snapshot that [`Effects::restore`] named.
     Restored(LogPosition),
@@ -69,9 +68,10 @@ pub enum Event {
     },
 }
 
-/// What the steps since the last call ask for. All of it may be carried out at once, and different
-/// kinds in any order; writes in the order of their ids, and entries in that of the log. Whatever
-/// depends on a write is withheld until [`Event::Persisted`] names that write.
+/// The actions that the core has requested since the last `take_effects`. All of them may be
+/// carried out immediately and in any order, except that writes must keep the order of their ids
+/// and entries must be applied in log order. The core withholds anything that depends on a write
+/// until [`Event::Persisted`] names that write.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// To be made durable; answer with `Event::Persisted(write.id)`.
@@ -81,8 +81,8 @@ pub struct Effects {
     /// A durable snapshot that has to replace the contents of the state machine; then answer with
     /// `Event::Restored`. Until then no entries are handed out to apply.
     pub restore: Option<SnapshotMeta>,
-    /// Committed entries to apply, in log order, each once. Those that `restore` covers are left
-    /// out.
+    /// Committed entries to apply, in log order, each once. Entries that the snapshot in `restore`
+    /// covers are left out.
     pub apply: Vec<Entry>,
     /// Chunks of a snapshot to read for a follower; answer each with `Event::Chunk`.
     pub chunks: Vec<ChunkRequest>,
@@ -134,7 +134,8 @@ pub enum ProposalRefusal {
     },
     /// Too many requests are in progress; try again in a moment.
     Busy,
-    /// The disk is full; reads still work. Reported by the node, not by the core.
+    /// The disk is full; reads still work. Reported by the node (the runtime around the core), not
+    /// by the core itself.
     NoSpace,
     /// The deadline passed before the command reached the log. Reported by the node.
     Deadline,
@@ -174,22 +175,22 @@ pub enum TransferFailure {
     Stopped,
 }
 
-/// A change of the membership. Repeating one does no harm.
+/// A change of the membership. Repeating a change is harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner. Unless it is to be a reader, it becomes a voter by itself when it
-    /// has caught up.
+    /// Adds a node as a learner. Unless `goal` is `Reader`, the learner automatically becomes a
+    /// voter when it has caught up.
     Add {
         /// The node.
         id: NodeId,
         /// Its name and address.
         member: Member,
-        /// What it is to become.
+        /// The node's role once it has caught up.
         goal: LearnerGoal,
     },
-    /// A reader is to become a voter.
+    /// Promotes a reader (a permanent learner that serves reads) to a voter.
     Promote(NodeId),
-    /// A member has another name or address.
+    /// Changes the name or address of a member.
     Update {
         /// The node.
         id: NodeId,
@@ -208,11 +209,11 @@ pub enum MembershipRefusal {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// The leader was just elected, or hands over; try again in a moment.
+    /// The leader was just elected, or is transferring leadership; try again in a moment.
     NotReady,
     /// Another change is under way.
     InProgress {
-        /// The position of its membership.
+        /// The log position of that change's membership entry.
         since: LogPosition,
     },
     /// There is no such member.
@@ -232,11 +233,11 @@ pub enum MembershipRefusal {
     },
     /// The last voter cannot be removed.
     LastVoter,
-    /// The voters that would be left could decide nothing: too few of them answer.
+    /// Too few of the remaining voters are reachable to form a quorum.
     NoQuorum {
         /// How many voters would be left.
         voters: usize,
-        /// How many of them are needed to decide.
+        /// How many of them are needed for a quorum.
         needed: usize,
         /// How many of them answer now.
         reached: usize,
@@ -248,9 +249,10 @@ pub enum MembershipRefusal {
 /// A log message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Whether operators want to see it (role changes), or only readers of a trace.
+    /// True for messages meant for operators, such as role changes; false for trace messages.
     pub important: bool,
-    /// For example `n2@3 vote? from n1 last 5@2, ours 5@2 -> granted`.
+    /// For example `n2@3 vote? from n1 last 5@2, ours 5@2 -> granted`, where `n2@3` is node 2 in
+    /// term 3, and `5@2` is the entry with index 5 and term 2.
     pub text: String,
 }
 
@@ -284,9 +286,9 @@ pub struct Status {
     pub snapshot: LogPosition,
     /// The last entry of the log.
     pub last: LogPosition,
-    /// Synced up to here.
+    /// The log is synced up to this index.
     pub durable: Index,
-    /// Committed up to here, as far as known.
+    /// The highest index that this node knows to be committed.
     pub committed: Index,
     /// How far the leader has committed, as it last reported; shows how far this node is behind.
     pub leader_commit: Index,
@@ -297,7 +299,7 @@ pub struct Status {
     pub ready: bool,
     /// The membership in force.
     pub membership: Membership,
-    /// The newest one that is committed.
+    /// The newest committed membership.
     pub committed_membership: Membership,
     /// Whether this node knows that it is no longer a member.
     pub removed: bool,
@@ -328,8 +330,8 @@ pub struct PeerStatus {
 }
 
 impl Status {
-    /// How long ago a member last answered this leader, or was first expected to. `Duration::MAX`
-    /// if this node does not lead, or there is no such member.
+    /// The time since a member last answered this leader or, if it never has, since the leader
+    /// began to send to it. `Duration::MAX` if this node does not lead, or there is no such member.
     pub fn silent_for(&self, id: NodeId, now: Time) -> Duration {
         if id == self.id {
             return Duration::ZERO;

@@ -1,5 +1,6 @@
 //! The rules of a follower (thesis 3.4, 3.5): accept the entries of the current leader, and
-//! acknowledge only what is durable here *and* known to be equal to the leader's log.
+//! acknowledge only entries that are durable on this node *and* known to match the leader's log.
+//! "Thesis" is Ongaro's Raft dissertation; the numbered pitfalls are listed in `docs/raft.md`.
 
 use std::collections::VecDeque;
 
@@ -30,7 +31,7 @@ pub(crate) struct Follower {
 }
 
 /// If more appends than this wait for a sync, the oldest are forgotten. The acknowledgement of a
-/// later one covers them.
+/// later append covers them.
 const UNACKNOWLEDGED_MAX: usize = 4096;
 
 impl Follower {
@@ -46,16 +47,17 @@ impl Follower {
         }
     }
 
-    /// When it next has something to do without an event. A node without a membership, or one that
-    /// was removed, only listens.
+    /// When the follower must next be woken. A node that has no membership, or was removed, never
+    /// starts an election.
     pub(crate) fn deadline(&self, common: &Common) -> Time {
         let listens = common.membership().is_empty() || common.is_removed();
         let campaign = if listens { Time::NEVER } else { self.election_deadline };
         campaign.min(self.reads.deadline(&common.config))
     }
 
-    /// What may be acknowledged: our log up to here is durable, and known to be equal to this
-    /// leader's. Nothing may be acknowledged until the current term is durable too.
+    /// The highest index that may be acknowledged: our log up to this index is durable, and known
+    /// to be equal to this leader's. Nothing may be acknowledged until the current term is durable
+    /// too.
     fn matched(&self, common: &Common) -> Index {
         if common.out.hard_state_durable() {
             self.verified.min(common.log.durable())
@@ -64,8 +66,8 @@ impl Follower {
         }
     }
 
-    /// Whether this leader cannot have an entry at this position, because its log is known to have
-    /// another one there: a leader never changes its own entries (thesis 3.5).
+    /// Whether the leader's log is known to have a different term at `at.index`. If so, a correct
+    /// leader cannot have sent `at`, because a leader never changes its own entries (thesis 3.5).
     pub(crate) fn contradicts(&self, log: &Log, at: LogPosition) -> bool {
         at.index <= self.verified && log.term_at(at.index).is_some_and(|term| term != at.term)
     }
@@ -96,7 +98,7 @@ impl Raft {
         let committed = common.log.committed();
         if committed < prev.index && !common.log.holds(prev) {
             let hint = common.log.possible_match(prev).filter(|at| committed <= at.index);
-            // Everything committed here is also in the leader's log.
+            // Fall back to our last committed entry, which the leader's log must contain.
             let hint = hint.unwrap_or_else(|| common.log.committed_position());
             common.note(|c| {
                 format!("append from {from} after {prev}, last {} -> refuse, hint {hint}", c.last())
@@ -152,8 +154,8 @@ impl Raft {
             unreachable!("accept_leader has made this node a follower");
         };
         follower.leader_commit = follower.leader_commit.max(leader_commit);
-        // The leader sends at most what we acknowledged. Even so it is used only as far as this run
-        // of the node has verified its log (pitfalls 26 and 35).
+        // The leader caps `commit` at the index we acknowledged. But we may have restarted since,
+        // so also cap it at `verified` (pitfalls 26 and 35).
         let known = commit.min(follower.verified);
         if common.log.commit(known) {
             common.note(|_| format!("heartbeat from {from} -> committed {known}"));
@@ -166,7 +168,7 @@ impl Raft {
 }
 
 /// Appends the entries that the log does not contain yet. Only a real conflict truncates the log:
-/// an old or duplicated append must not remove entries that a newer one brought (pitfall 26).
+/// an old or duplicated append must not remove entries that a newer append added (pitfall 26).
 fn append_missing(common: &mut Common, entries: Vec<Entry>) {
     for entry in entries {
         if entry.index() <= common.log.committed() {
@@ -190,7 +192,7 @@ fn append_missing(common: &mut Common, entries: Vec<Entry>) {
     }
 }
 
-/// Why no correct leader can have sent this append; `None` if one can.
+/// Returns the reason if no correct leader could have sent this append, and `None` otherwise.
 fn protocol_violation(
     common: &Common,
     follower: &Follower,

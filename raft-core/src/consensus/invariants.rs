@@ -1,6 +1,7 @@
-//! The invariants of one core: those that always hold ([`check`]), and those that relate the states
-//! before and after a step ([`check_change`]). Tests and simulator check both after every step.
-//! `tests/integration/support/safety.rs` and the simulator check the invariants of a whole cluster.
+//! The invariants of a single node's consensus core. [`check`] tests one state, and
+//! [`check_change`] compares the states before and after a step. The tests and the simulator call
+//! both after every step. `tests/integration/support/safety.rs` and the simulator check the
+//! invariants of a whole cluster.
 
 use super::event::RoleName;
 use super::raft::{Raft, Role};
@@ -56,14 +57,14 @@ pub fn check(raft: &Raft) {
         }
         Role::PreCandidate(_) => {}
         Role::Candidate(_) => {
-            assert!(raft.vote() == Some(me), "a candidate votes for itself");
+            assert!(raft.vote() == Some(me), "a candidate must have voted for itself");
         }
         Role::Leader(leader) => {
-            assert!(raft.vote() == Some(me), "a leader voted for itself");
-            assert!(common.out.hard_state_durable(), "a leader's own vote is durable");
+            assert!(raft.vote() == Some(me), "a leader must have voted for itself");
+            assert!(common.out.hard_state_durable(), "a leader's own vote must be durable");
             assert!(
                 log.term_at(leader.noop_index).is_none_or(|term| term == raft.term()),
-                "a leader's term begins with its no-op"
+                "a leader's term must begin with its no-op"
             );
             for progress in leader.progress.values() {
                 progress.check();

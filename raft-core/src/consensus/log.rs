@@ -12,7 +12,7 @@
 //! - `start <= snapshot <= applied <= committed <= last`
 //! - `snapshot <= durable <= last`; `applied` may be above `durable`, if other nodes hold the entry
 //!   durably
-//! - `durable <= written <= last`, where `written` is what was handed to the disk
+//! - `durable <= written <= last`, where `written` is the last entry passed to storage for writing
 //! - indexes are contiguous, terms never decrease
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +28,8 @@ pub struct Log {
     /// The position before the first entry held.
     start: LogPosition,
     slots: VecDeque<LogSlot>,
-    /// The newest snapshot. Its file and its mark in the write-ahead log are durable.
+    /// The newest snapshot. Both its file and its mark (the record in the write-ahead log that
+    /// names the snapshot) are durable.
     snapshot: SnapshotMeta,
     /// The memberships in entries above the snapshot.
     memberships: BTreeMap<Index, Membership>,
@@ -141,8 +142,8 @@ impl Log {
         let mut entries = Vec::new();
         for slot in self.slots.range(self.offset(first)..self.offset(last.next())) {
             bytes += slot.entry.size();
-            // An entry that is too large ends the message. It is not skipped (pitfall 30), but sent
-            // alone.
+            // An entry that is too large ends the message. It is not skipped, but sent alone in the
+            // next message (pitfall 30 in `docs/raft.md`).
             if bytes_max < bytes && !entries.is_empty() {
                 break;
             }
@@ -162,9 +163,9 @@ impl Log {
     }
 
     /// The last entry with an index of at most `at.index` and a term of at most `at.term`; `None`
-    /// when it is below the start. If this log does not contain `at`, a log that contains it can be
-    /// equal to this one at most up to the returned entry. So one refusal skips a whole term
-    /// (thesis 3.5).
+    /// if that entry is below the start. If this log lacks `at` and another log contains `at`, the
+    /// two logs cannot match beyond the returned entry. So the leader can skip a whole term after
+    /// one rejected append (thesis 3.5).
     pub fn possible_match(&self, at: LogPosition) -> Option<LogPosition> {
         if at.index < self.start.index {
             return None;
@@ -198,16 +199,17 @@ impl Log {
         self.membership_position().index <= self.committed
     }
 
-    /// The membership that was in force before the newest one. It has no members if there was none
-    /// before. If the newest one is part of the snapshot, it is returned itself: older ones are not
-    /// kept.
+    /// The membership that was in force before the newest one. Empty if there was no earlier
+    /// membership. If the newest membership is the snapshot's, returns the snapshot's membership,
+    /// because older ones are not kept.
     pub fn previous_membership(&self) -> &Membership {
         self.memberships.values().rev().nth(1).unwrap_or(&self.snapshot.membership)
     }
 
-    /// The newest membership that cannot be removed from the log any more. If the one in force is
-    /// not known to be committed, the one before is, because a leader waits for that. The very
-    /// first one was written by all members when they formed the cluster.
+    /// The newest membership that cannot be removed from the log any more. If the membership in
+    /// force is not known to be committed, the previous membership is committed, because a leader
+    /// waits for that commit before it appends another. The very first membership is safe too: all
+    /// members wrote it when they formed the cluster.
     pub fn committed_membership(&self) -> &Membership {
         let previous = self.previous_membership();
         if self.is_membership_committed() || previous.is_empty() {
@@ -280,8 +282,8 @@ impl Log {
         entries
     }
 
-    /// The file and the mark of a snapshot of our own state are durable: discards the log before
-    /// it, except for the last `retained_bytes`.
+    /// Discards the entries that `snapshot` covers, except for the last `retained_bytes`. The
+    /// snapshot must be of our own state, and its file and its mark must be durable.
     pub(crate) fn compact(&mut self, snapshot: SnapshotMeta, retained_bytes: u64) {
         let at = snapshot.position.index;
         assert!(self.snapshot.position.index < at, "snapshots go forward");

@@ -1,21 +1,21 @@
 //! Decides when a message to a follower counts as lost, so that it is sent again.
 //!
-//! No fixed time fits: a megabyte takes a millisecond in one network and a second in another, and
-//! sending it again too early makes the second network slower still. So the speed of the connection
-//! is measured, like TCP does for its retransmission timer (RFC 6298). Messages wait behind each
-//! other, so all bytes under way count.
+//! No fixed timeout works: a megabyte takes a millisecond on a fast network and a second on a slow
+//! one, and resending too early makes the slow network even slower. So the speed of the connection
+//! is measured, as TCP does for its retransmission timer (RFC 6298). Messages queue behind each
+//! other, so the timeout depends on all bytes in flight.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::types::Time;
 
-/// What is under way to one follower, and how long it may take.
+/// Tracks the messages in flight to one follower, and how long they may take.
 #[derive(Debug)]
 pub struct LossTimer {
     /// Messages that were not answered yet, oldest first.
     unanswered: VecDeque<SentMessage>,
-    /// Their bytes.
+    /// The total size of the unanswered messages.
     bytes: u64,
     nanos_per_byte: u64,
 }
@@ -25,7 +25,7 @@ struct SentMessage {
     id: u64,
     sent_at: Time,
     bytes: u64,
-    /// The bytes under way when it was sent, including its own.
+    /// The bytes in flight when this message was sent, including its own.
     queued_bytes: u64,
 }
 
@@ -35,7 +35,8 @@ const FIRST_NANOS_PER_BYTE: u64 = 50;
 /// 10 KB/s. Slower measurements are caused by a disk that hangs, not by the connection.
 const NANOS_PER_BYTE_MAX: u64 = 100_000;
 
-/// With fewer bytes under way, the time to the answer depends on the distance, not on the speed.
+/// The speed is measured only with at least this many bytes in flight. With fewer, the response
+/// time depends on the latency, not on the bandwidth.
 const MEASURED_BYTES_MIN: u64 = 256 << 10;
 
 /// How many unanswered messages are remembered. If there are more, the oldest are forgotten.
@@ -59,8 +60,8 @@ impl LossTimer {
         self.unanswered.push_back(SentMessage { id, sent_at: now, bytes, queued_bytes });
     }
 
-    /// The message `id` was answered, so those before it are no longer under way either. Returns
-    /// when it was sent; `None` if that is not known any more.
+    /// Records the answer to message `id`; earlier messages are no longer in flight either. Returns
+    /// when message `id` was sent, or `None` if it is no longer tracked.
     pub(crate) fn answered(&mut self, id: u64, now: Time) -> Option<Time> {
         let newest = self.unanswered.binary_search_by_key(&id, |message| message.id).ok()?;
         self.bytes -= self.unanswered.range(..=newest).map(|message| message.bytes).sum::<u64>();
@@ -68,13 +69,13 @@ impl LossTimer {
         if MEASURED_BYTES_MIN <= message.queued_bytes {
             let took = u64::try_from(now.since(message.sent_at).as_nanos()).unwrap_or(u64::MAX);
             let measured = (took / message.queued_bytes).clamp(1, NANOS_PER_BYTE_MAX);
-            // A slower connection is believed at once, a faster one step by step.
+            // Adopt a slower speed at once, but a faster speed only gradually.
             self.nanos_per_byte = measured.max((self.nanos_per_byte * 3 + measured) / 4);
         }
         Some(message.sent_at)
     }
 
-    /// Nothing is under way any more: the connection was lost.
+    /// Forgets all messages in flight, because the connection was lost.
     pub(crate) fn reset(&mut self) {
         self.unanswered.clear();
         self.bytes = 0;
@@ -89,7 +90,7 @@ impl LossTimer {
 
     /// How long the newest message may take.
     pub(crate) fn timeout(&self, timeout_min: Duration) -> Duration {
-        // Twice what was measured, since others share the connection.
+        // Allow twice the measured time, since other traffic shares the connection.
         timeout_min + Duration::from_nanos(self.bytes.saturating_mul(self.nanos_per_byte * 2))
     }
 }
@@ -110,7 +111,7 @@ mod tests {
         let mut timer = LossTimer::default();
         timer.sent(1, MIB, at(0));
         assert!(timer.is_overdue(LEAST, at(300)), "20 MB/s are assumed");
-        // It was sent again, and both copies arrive: the connection carries 1 MiB/s.
+        // The message is sent again, and both copies arrive: the connection carries 1 MiB/s.
         timer.sent(2, MIB, at(300));
         assert_eq!(timer.answered(1, at(1000)), Some(at(0)));
         timer.sent(3, MIB, at(1000));

@@ -14,9 +14,10 @@
 //! - A leader appends a membership only after an entry of its own term is committed, and the
 //!   membership before is committed too. So a log never contains two uncommitted ones.
 //! - A node campaigns if it is a voter of its newest membership. As long as that membership may be
-//!   uncommitted, the voters of the one before may campaign too: perhaps only a removed voter has
-//!   the entries that the others need.
-//! - A leader that is no longer a voter leads until its removal is committed. Then it hands over.
+//!   uncommitted, the voters of the previous membership may campaign too: perhaps only a removed
+//!   voter has the entries that the others need.
+//! - A leader that is no longer a voter leads until its removal is committed. Then it transfers
+//!   leadership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,8 +30,9 @@ use crate::membership::{LearnerGoal, MEMBERS_MAX, Member, Membership};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, NodeId, Payload, Time};
 
 /// The rounds by which a leader finds out whether a learner has caught up (thesis 4.2.1). A round
-/// ends when the learner has synced and applied what was committed at its beginning. So a new voter
-/// can also lead: a node that still restores its state from a snapshot could not serve.
+/// ends when the learner has synced and applied all entries that were committed when the round
+/// began. Applying is required so that a new voter is able to lead: a node that is still restoring
+/// its state from a snapshot could not serve clients.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     began: Time,
@@ -56,7 +58,7 @@ impl CatchUp {
 }
 
 impl Progress {
-    /// Whether the member has answered one of the last heartbeats.
+    /// Whether the member is "in touch": it has answered within the last three heartbeat intervals.
     pub(super) fn in_touch(&self, common: &Common) -> bool {
         self.has_answered && self.answered_within(common.now, common.config.heartbeat * 3)
     }
@@ -80,7 +82,8 @@ impl Leader {
         Ok(())
     }
 
-    /// The voters, with the learners that have caught up, and without those that these replace.
+    /// The next set of voters: adds the learners that have caught up and are meant to vote, and
+    /// removes the voters that those learners replace.
     fn voters_with_learners(&mut self, common: &Common) -> BTreeSet<NodeId> {
         let (now, committed) = (common.now, common.log.committed());
         let timeout = common.config.election_timeout_min;
@@ -131,8 +134,8 @@ impl Raft {
         self.common.out.effects.membership_changes.push((id, result));
     }
 
-    /// Appends the changed membership and returns its position. If nothing changes, that of the
-    /// membership in force, so a request may be repeated.
+    /// Appends the changed membership and returns its position. If nothing changes, returns the
+    /// position of the membership in force, so a request is safe to repeat.
     fn accept_membership_change(
         &mut self,
         change: &MembershipChange,
@@ -144,7 +147,7 @@ impl Raft {
         let current = common.membership();
         if let MembershipChange::Add { id, goal, .. } = change {
             if current.outgoing().contains(id) && !current.voters().contains(id) {
-                // It is being removed.
+                // The node to add is still being removed.
                 return Err(MembershipRefusal::InProgress {
                     since: common.log.membership_position(),
                 });
@@ -156,8 +159,8 @@ impl Raft {
             }
         }
         let changed = match change {
-            // The last voter leaves its place to the learners that have caught up, so that a
-            // cluster of one can move to another machine.
+            // When the last voter is removed, the learners that have caught up take its place, so
+            // that a single-node cluster can move to another machine.
             MembershipChange::Remove(id) if current.voters().iter().eq([id]) => {
                 let mut voters = leader.voters_with_learners(common);
                 voters.remove(id);
@@ -182,9 +185,9 @@ impl Raft {
         Ok(common.append_membership(changed))
     }
 
-    /// Does what is next in a change of the membership: leaves a joint one, makes learners voters,
-    /// or hands over if this node is no longer a voter. Called when something was committed, and
-    /// with every heartbeat.
+    /// Takes the next step of a membership change: leaves a joint membership, promotes learners, or
+    /// transfers leadership if this node is no longer a voter. Called when something was committed,
+    /// and with every heartbeat.
     pub(crate) fn continue_membership_change(&mut self) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         if leader.may_append_membership(common).is_err() {
@@ -197,14 +200,15 @@ impl Raft {
         }
         if !membership.voters().contains(&common.config.id) {
             common.report(true, |_| String::from("is no longer a voter -> hands over"));
-            // If nobody takes over in time, it steps down; see `expire_transfer`.
+            // If nobody takes over in time, this node steps down; see `expire_transfer`.
             let _ = self.transfer(None, false);
             return;
         }
         if membership.learners().is_empty() {
             return;
         }
-        // The voter to replace is back, so it keeps its place, its name and its address.
+        // If a voter that was to be replaced is reachable again, it keeps its place, its name and
+        // its address, and the learner that was to replace it is removed.
         let unneeded = membership.learners().iter().find_map(|(id, goal)| match goal {
             LearnerGoal::Replacement(old) if leader.reaches(common, *old) => Some(*id),
             _ => None,
@@ -222,7 +226,8 @@ impl Raft {
         }
     }
 
-    /// Another node says that this node is not a member at this committed position.
+    /// Handles the report of node `from` that this node is not a member as of the committed
+    /// position `at`.
     pub(crate) fn learn_removal(&mut self, from: NodeId, at: LogPosition) {
         let was_known = self.common.is_removed();
         self.common.removed_at = self.common.removed_at.max(Some(at));
@@ -263,8 +268,9 @@ impl Common {
         by_log || self.removed_at.is_some_and(|at| log.membership_position() <= at)
     }
 
-    /// The last committed position, if `id` is not a member there. The position of the membership
-    /// would not do: the snapshot of `id` may be newer than that (see [`Common::is_removed`]).
+    /// The last committed position, if `id` is not a member at that position. The position of the
+    /// membership entry would not work: node `id` may have a newer snapshot, and would then ignore
+    /// the report as outdated (see [`Common::is_removed`]).
     pub(crate) fn removal_of(&self, id: NodeId) -> Option<LogPosition> {
         let membership = self.membership();
         let is_removed = self.log.is_membership_committed()
@@ -293,7 +299,7 @@ fn changed_membership(
                 return Ok(current.with_member(*id, member.clone()));
             }
             let changed = match replaced {
-                // A learner is replaced at once: nobody counts on it.
+                // A learner is replaced at once: no quorum depends on it.
                 Some(old) if current.learners().contains_key(&old) => current
                     .without_learner(old)
                     .with_learner(*id, member.clone(), current.learners()[&old]),
@@ -314,8 +320,9 @@ fn changed_membership(
             _ => member(*id).map(|_| current.clone()),
         },
         MembershipChange::Update { id, member: new } => {
-            // Another member may still be listed at this address: if two nodes have swapped theirs,
-            // one of them announces it first. And a voter and its replacement have the same name.
+            // Do not check the address: if two nodes have swapped addresses, one of them announces
+            // its new address while the other is still listed there. Check the name only if it
+            // changes, because a voter and its replacement share a name.
             let has_new_name = member(*id)?.name != new.name;
             check_unused(current, *id, None, |other| has_new_name && other.name == new.name)?;
             Ok(current.with_member(*id, new.clone()))
@@ -326,7 +333,7 @@ fn changed_membership(
             }
             let mut voters = current.voters().clone();
             if !voters.remove(id) {
-                // It was never a member, or is being removed already.
+                // The node is not a member, or is being removed already.
                 return Ok(current.clone());
             }
             assert!(!voters.is_empty(), "the removal of the last voter is handled by the leader");
@@ -345,7 +352,7 @@ fn check_unused(
     let may_share = |other: NodeId| {
         other == id || replaced == Some(other) || {
             let goal = replaced.map(LearnerGoal::Replacement);
-            // A learner that was to replace the same voter is removed.
+            // An earlier replacement for the same voter is no conflict: this change removes it.
             goal.is_some() && current.learners().get(&other) == goal.as_ref()
         }
     };

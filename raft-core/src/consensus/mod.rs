@@ -8,8 +8,8 @@
 //! `follower`, `candidate`, `leader`. The other files: `log` (entries and cursors), `outbox` (the
 //! next write, and votes that wait for it), [`progress`] (what a leader knows about one follower),
 //! `loss_timer` (when to send again), [`quorum`] (majorities), `reads`, `transfer`, `snapshot`,
-//! `membership_change`, and [`invariants`]. Comments refer to the thesis by section, and to the
-//! numbered pitfalls in `docs/raft.md`.
+//! `membership_change`, and [`invariants`]. Comments refer to Ongaro's Raft thesis by section, and
+//! to the numbered pitfalls in `docs/raft.md`.
 
 mod candidate;
 pub mod event;

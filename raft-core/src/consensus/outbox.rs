@@ -1,5 +1,5 @@
-//! What the core has decided but not handed out yet: the next write, messages that may be sent, and
-//! votes that wait until they are synced.
+//! The output of the consensus core that its caller has not taken yet: the next write, messages
+//! that may be sent, and votes that wait until they are synced.
 //!
 //! Only votes wait here. Everything else that promises durability, such as an acknowledgement, is
 //! created only after the sync; see `Raft::persisted`. A withheld vote belongs to the term in which
@@ -37,8 +37,8 @@ pub(crate) struct Outbox {
 struct OutstandingWrite {
     id: WriteId,
     /// How far the log is durable once this write is synced. Lowered as soon as the log is
-    /// truncated (pitfall 33): the sync of an old write proves nothing about new entries at the
-    /// same indexes.
+    /// truncated (pitfall 33 in `docs/raft.md`): the sync of an old write proves nothing about new
+    /// entries at the same indexes.
     durable_to: Index,
 }
 
@@ -75,7 +75,8 @@ impl Outbox {
         self.next_write()
     }
 
-    /// The log was truncated at `first`, and entries from there on were handed to the disk.
+    /// Adds a truncation at `first` to the next write. Needed if some of the removed entries had
+    /// already been passed to storage.
     pub(crate) fn truncate(&mut self, first: Index) {
         self.truncate_from = Some(self.truncate_from.map_or(first, |earlier| earlier.min(first)));
     }

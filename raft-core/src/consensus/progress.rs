@@ -36,17 +36,18 @@ pub struct Progress {
     pub applied: Index,
     /// The next entry to send.
     pub next: Index,
-    /// How the leader replicates to it.
+    /// How the leader replicates to the follower.
     pub state: ProgressState,
-    /// When it last answered a message within an election timeout; before its first answer, when
-    /// this leader began to send to it.
+    /// When the follower last answered, not counting appends and snapshot chunks whose answer took
+    /// an election timeout or longer. Before the first answer: when this leader began to send to
+    /// the follower.
     pub contact: Time,
-    /// Whether it has answered since this node leads, and since the transport last reported that
-    /// its process has ended.
+    /// Whether the follower has answered this leader. Reset when the transport reports that the
+    /// follower's process has ended.
     pub(crate) has_answered: bool,
-    /// The newest heartbeat round it answered.
+    /// The newest heartbeat round that the follower answered.
     pub round: u64,
-    /// The newest commit index that was sent to it.
+    /// The newest commit index that was sent to the follower.
     pub sent_commit: Index,
     /// Whether a learner has caught up.
     pub(crate) catch_up: CatchUp,
@@ -77,7 +78,7 @@ pub struct SnapshotTransfer {
     pub offset: u64,
     /// What has happened to the current chunk.
     pub stage: ChunkStage,
-    /// How often the current chunk was sent.
+    /// How many times the current chunk was sent.
     pub(crate) copies: u32,
     /// The id of the first message with the current chunk. Answers to earlier messages are late.
     pub(crate) first_copy: u64,
@@ -86,13 +87,13 @@ pub struct SnapshotTransfer {
 /// The stages of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkStage {
-    /// It has to be read from our disk.
+    /// The chunk has to be read from our disk.
     Needed,
-    /// It is being read from our disk.
+    /// The chunk is being read from our disk.
     Reading,
-    /// It was sent, and not answered yet.
+    /// The chunk was sent, and not answered yet.
     Sent {
-        /// When.
+        /// When the chunk was sent.
         at: Time,
     },
 }
@@ -137,8 +138,8 @@ impl Progress {
         }
     }
 
-    /// The follower answered a heartbeat. Returns whether it had been silent for `timeout` before:
-    /// then what was sent to it in between is lost.
+    /// The follower answered a heartbeat. Returns whether the follower had been silent for
+    /// `timeout` before; if so, the messages sent during that silence count as lost.
     pub(crate) fn heard(&mut self, now: Time, timeout: Duration) -> bool {
         let was_silent = !self.answered_within(now, timeout);
         self.has_answered = true;
@@ -146,8 +147,8 @@ impl Progress {
         was_silent
     }
 
-    /// The follower answered the append or snapshot chunk `id`. A late answer does not show that it
-    /// is in touch.
+    /// The follower answered the append or snapshot chunk `id`. An answer that took `timeout` or
+    /// longer does not count as contact.
     pub(crate) fn answered(&mut self, id: u64, now: Time, timeout: Duration) {
         if let Some(sent_at) = self.timer.answered(id, now)
             && now < sent_at + timeout
@@ -157,8 +158,8 @@ impl Progress {
         }
     }
 
-    /// Whether it has answered in this time. A follower counts as if it had answered when the
-    /// leader began to send to it.
+    /// Whether the follower has answered within the last `time`. The moment at which the leader
+    /// began to send to the follower counts as an answer.
     pub(crate) fn answered_within(&self, now: Time, time: Duration) -> bool {
         now < self.contact + time
     }
@@ -176,8 +177,8 @@ impl Progress {
             self.inflight.pop_front();
         }
         match &self.state {
-            // The transfer is over once the follower holds what the snapshot covers, however it got
-            // it.
+            // The transfer is over once the follower holds all entries that the snapshot covers,
+            // whether from this snapshot or not.
             ProgressState::Snapshot(sending) if self.matched < sending.meta.position.index => {}
             ProgressState::Snapshot(_) => self.probe(self.matched.next()),
             ProgressState::Probe | ProgressState::Replicate => {}
@@ -185,8 +186,8 @@ impl Progress {
         is_new
     }
 
-    /// The logs are equal up to `next - 1`: starts to stream entries, after those that the probe
-    /// carries.
+    /// The logs are equal up to `next - 1`: starts to stream entries, beginning after the entries
+    /// of the probe that is in flight.
     pub(crate) fn replicate(&mut self) {
         if self.state == ProgressState::Probe {
             self.state = ProgressState::Replicate;
@@ -216,7 +217,7 @@ impl Progress {
         });
     }
 
-    /// The name of the state, for people.
+    /// The name of the state, for display.
     pub fn state_name(&self) -> &'static str {
         match self.state {
             ProgressState::Probe => "probe",

@@ -18,9 +18,9 @@ pub enum VoteResult {
     Pending,
 }
 
-/// The largest value that a quorum has reached, where `value(node)` is what each node has reached:
-/// a commit index from match indexes, a confirmed round from answered rounds, the time of the last
-/// contact with a quorum. `None` when there are no voters.
+/// The largest value that a quorum has reached, where `value(node)` is the value of each node. For
+/// example, match indexes yield the commit index, answered heartbeat rounds yield the confirmed
+/// round, and contact times yield the last contact with a quorum. `None` when there are no voters.
 pub fn reached<T: Ord + Copy>(membership: &Membership, value: impl Fn(NodeId) -> T) -> Option<T> {
     let reached_by_majority = |voters: &BTreeSet<NodeId>| -> Option<T> {
         let mut values: Vec<T> = voters.iter().map(|id| value(*id)).collect();
@@ -97,7 +97,8 @@ mod tests {
         })
     }
 
-    /// pitfall 29: the commit index equals brute force over all quorums, joint ones included.
+    /// Pitfall 29 in `docs/raft.md`: the commit index equals the result of a brute-force search
+    /// over all quorums, joint ones included.
     #[test]
     fn pitfall_29_reached_equals_brute_force() {
         for membership in all_memberships() {

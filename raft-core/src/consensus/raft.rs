@@ -39,7 +39,7 @@ pub struct Raft {
     pub(crate) role: Role,
 }
 
-/// What a node has in every role.
+/// The state that a node has in every role.
 #[derive(Debug)]
 pub(crate) struct Common {
     pub(crate) config: Config,
@@ -56,10 +56,10 @@ pub(crate) struct Common {
     /// way for minutes: they do not show that the leader is alive.
     pub(crate) newest_from_leader: u64,
     /// The position of a committed membership without this node, as another node has reported it.
-    /// It no longer counts once our own log has a newer membership.
+    /// The report is ignored once our own log has a newer membership.
     pub(crate) removed_at: Option<LogPosition>,
     /// Set if this node stopped leading during a leadership transfer: the transfer has failed if no
-    /// new leader is known at this time.
+    /// new leader is known by this deadline.
     pub(crate) transfer_deadline: Option<Time>,
     pub(crate) message_id: u64,
     pub(crate) dropped: u64,
@@ -86,8 +86,9 @@ impl Raft {
             panic!("invalid settings: {fault}");
         }
         let mut random = Random::new(config.seed);
-        // Ids must differ from those of an earlier run in the same term. Otherwise an answer to
-        // that run could be mistaken for an answer to this one (pitfall 54).
+        // Message ids must differ from those used before a restart in the same term. Otherwise an
+        // answer to an old request could be mistaken for an answer to a new request (pitfall 54 in
+        // `docs/raft.md`).
         let message_id = random.next() >> 2;
         let restore = recovered.snapshot.clone();
         let mut log = Log::recovered(
@@ -141,7 +142,8 @@ impl Raft {
         }
     }
 
-    /// What the steps so far ask for. All of it may be carried out at once; see [`Effects`].
+    /// Takes the effects of the steps since the last call. All of them may be carried out
+    /// immediately; see [`Effects`].
     pub fn take_effects(&mut self) -> Effects {
         // Done here and not in each step, so that everything since the last call is sent together.
         match &mut self.role {
@@ -221,7 +223,7 @@ impl Raft {
             membership: log.membership().clone(),
             committed_membership: log.committed_membership().clone(),
             // A new member receives old entries first, which may look as if it had been removed.
-            // But then it hears from a leader.
+            // Unlike a removed node, however, it keeps hearing from a leader.
             removed: self.common.is_removed() && !self.has_recent_leader(),
             peers,
             dropped: *dropped,
@@ -300,7 +302,8 @@ impl Raft {
     }
 
     /// Checks the term of a message (thesis 3.3), then dispatches it. Every message that is
-    /// dispatched is of our term; pre-votes are answered before, because they change no term.
+    /// dispatched is of our term; pre-votes are handled before the term check, because they never
+    /// change a term.
     fn receive(&mut self, message: Message) {
         let common = &mut self.common;
         let (ours, theirs) = (common.hard_state.term, message.term);
@@ -308,7 +311,7 @@ impl Raft {
             return common.drop_message(&message, "it is not for us");
         }
         if ours.0.saturating_add(TERM_JUMP_MAX) < theirs.0 {
-            // If we adopted it, there might be no higher term left for the next election.
+            // If we adopted such a term, there might be no higher term left for the next election.
             return common.drop_message(&message, "no cluster reaches such a term");
         }
         if let Body::PreVoteReply { removed: Some(at), .. } = &message.body {
@@ -325,8 +328,9 @@ impl Raft {
                 if ours < theirs && self.has_recent_leader() =>
             {
                 // A node that was cut off must not replace a leader that others still hear from
-                // (thesis 4.2.3), so its term is ignored. Our term is older, so the answer only
-                // tells the node whether it was removed.
+                // (thesis 4.2.3), so its term is ignored. The sender disregards answers of our
+                // older term, so this answer serves only to tell the sender if it was removed from
+                // the cluster.
                 self.common.drop_message(&message, "we heard from a leader");
                 return self.common.answer_pre_vote(&message, false);
             }
@@ -513,7 +517,7 @@ impl Raft {
                 self.common.report(true, |_| format!("the process of leader {peer} has ended"));
             }
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
-            // The messages in flight to it are lost.
+            // The messages in flight to the peer are lost.
             Role::Leader(leader) => leader.peer_down(peer),
         }
     }
@@ -524,8 +528,8 @@ impl Raft {
 const PEER_DOWN_WAIT_MAX: Duration = Duration::from_millis(50);
 
 impl Common {
-    /// Sets term and vote. With a new term, a vote of the old one that still waits for its sync is
-    /// dropped, because a newer election has begun.
+    /// Sets term and vote. If the term changes, a vote reply of the old term that still waits for
+    /// its sync is dropped, because a newer election has begun.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let before = self.hard_state;
         assert!(before.term <= hard_state.term, "a term never goes back");
@@ -551,7 +555,7 @@ impl Common {
 
     /// Whether this node is the only voter of its newest membership, committed or not. After a
     /// restart, a node does not know what was committed. If it relied on an older membership in
-    /// which it was alone, it could lead beside the cluster that has grown since.
+    /// which it was alone, it could become a second leader of a cluster that has grown since.
     pub(crate) fn is_alone(&self) -> bool {
         let membership = self.log.membership();
         !membership.is_joint() && membership.voters().iter().eq([&self.config.id])

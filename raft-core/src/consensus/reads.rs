@@ -54,8 +54,8 @@ pub(crate) struct FollowerReads {
 
 #[derive(Debug)]
 struct ReadIndexRequest {
-    /// The ids of its first and its last copy. Any of them may be answered: the reads were waiting
-    /// when the first was sent.
+    /// The message ids from the first send to the latest retry. An answer to any of them is valid,
+    /// because the reads were already waiting at the first send.
     ids: RangeInclusive<u64>,
     sent_at: Time,
     reads: Vec<ReadId>,
@@ -92,7 +92,8 @@ impl Leader {
 
     /// Assigns the waiting reads to the heartbeat round that is sent next.
     pub(crate) fn add_reads_to_next_round(&mut self, common: &Common) {
-        // Our commit index may be too low until it reaches an entry of our own term (pitfall 53).
+        // Our commit index may be too low until it reaches an entry of our own term (pitfall 53 in
+        // `docs/raft.md`).
         if !self.reads.waiting.is_empty() && self.ready(&common.log) {
             self.reads.rounds.push_back(ReadRound {
                 number: self.round + 1,

@@ -29,9 +29,9 @@ pub(crate) struct SnapshotState {
     marking: Vec<(WriteId, SnapshotMeta)>,
     /// Our newest snapshot, if a follower needs it and it cannot be read.
     unreadable: Option<LogPosition>,
-    /// The snapshot that replaces the contents of the state machine at the moment.
+    /// The snapshot from which the state machine is currently being restored.
     restoring: Option<LogPosition>,
-    /// The disk had no room for a snapshot: none is received before this time.
+    /// After the disk had no room for a snapshot, incoming snapshots are ignored until this time.
     no_space_until: Time,
 }
 
@@ -116,9 +116,9 @@ impl SnapshotTransfer {
 }
 
 impl Progress {
-    /// Sends a chunk again if it was not answered in time (pitfall 41). The pauses become longer,
-    /// because the follower's disk may hang. A silent follower gets nothing, see
-    /// [`Progress::heard`].
+    /// Sends a chunk again if it was not answered in time (pitfall 41 in `docs/raft.md`). The delay
+    /// between retries grows, because the follower's disk may hang. A silent follower gets no
+    /// retries until it answers a heartbeat; see [`Progress::heard`].
     pub(crate) fn retry_snapshot(&mut self, now: Time, timeout_min: Duration) {
         let answers = self.answered_within(now, timeout_min);
         if let ProgressState::Snapshot(sending) = &mut self.state
@@ -151,23 +151,24 @@ impl Common {
 
 impl Raft {
     /// Position and membership for a new snapshot, if one is due: because of the size or the number
-    /// of entries since the last one, or because that one cannot be read. The caller has to make
-    /// sure that none is being written.
+    /// of entries since the last snapshot, or because the last snapshot cannot be read. The caller
+    /// has to make sure that no snapshot is being written.
     pub fn snapshot_due(&self) -> Option<(LogPosition, Membership)> {
         let Common { log, config, snapshots, .. } = &self.common;
         let since = snapshots.newest(log);
         let bytes = log.size_between(since.position.index, log.applied());
         let entries = log.applied().0 - since.position.index.0;
-        // Writing a snapshot as large as the last one costs as much as writing the log that it
-        // replaces.
+        // Wait until the log has grown by at least the size of the last snapshot, so that writing
+        // snapshots costs no more than writing the log.
         let due = config.snapshot_bytes.max(since.body_bytes) < bytes
             || config.snapshot_entries <= entries && !self.is_sending_snapshot()
             || snapshots.unreadable == Some(since.position);
         if due { self.snapshot_point() } else { None }
     }
 
-    /// Whether a member that is in touch receives a snapshot from us. Newer ones would replace it
-    /// before a large one has arrived, and the member would never catch up.
+    /// Whether we are sending a snapshot to a responsive member. If we kept taking snapshots
+    /// meanwhile, a large snapshot would be replaced before it has arrived, and the member would
+    /// never catch up.
     fn is_sending_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.progress.values().any(|progress| {
@@ -186,7 +187,7 @@ impl Raft {
             return None;
         }
         let term = log.term_at(at).expect("what is applied above the snapshot is in the log");
-        // The membership of that entry, not a newer one that may still be cut (pitfall 5).
+        // The membership of that entry, not a newer one that may still be truncated (pitfall 5).
         Some((LogPosition::new(at, term), log.membership_at(at).clone()))
     }
 
@@ -261,7 +262,8 @@ impl Raft {
         self.common.answer_chunk(last_chunk, at, None);
     }
 
-    /// The received snapshot does not match the leader's: asks for it again.
+    /// The received snapshot does not match the leader's metadata: asks the leader to send the
+    /// snapshot again.
     pub(crate) fn install_failed(&mut self, position: LogPosition) {
         if let Some(IncomingSnapshot { unsynced: Some(last_chunk), .. }) =
             self.stop_receiving(position)
@@ -341,14 +343,15 @@ impl Raft {
         }
         let receiving = match &mut common.snapshots.receiving {
             Some(receiving) if receiving.meta == meta => receiving,
-            // Another snapshot begins with its first chunk, so that chunks of two snapshots never
+            // A different snapshot starts over at offset 0, so that chunks of two snapshots never
             // mix.
             slot => {
                 slot.insert(IncomingSnapshot { meta: meta.clone(), next_offset: 0, unsynced: None })
             }
         };
         if receiving.unsynced.is_some() {
-            // Once it is synced, the leader is asked for the next one.
+            // The previous chunk is not synced yet. After that sync, we ask the leader for the next
+            // chunk.
             return common
                 .note(|_| format!("snapshot {at} from {from}: a chunk waits for the disk"));
         }
@@ -391,8 +394,8 @@ impl Raft {
                 progress.timer.sent(id, bytes, common.now);
             }
             None if common.log.snapshot().position == meta.position => {
-                // There is no other snapshot, so a new one is due. Wait as if the chunk had been
-                // lost, instead of reading it again and again.
+                // Our newest snapshot cannot be read, so a new snapshot is due. Wait as if the
+                // chunk had been lost, instead of reading it again and again.
                 common.snapshots.unreadable = Some(meta.position);
                 sending.sent(common.message_id, common.now);
                 common.report(true, |_| {
@@ -400,7 +403,7 @@ impl Raft {
                 });
             }
             None => {
-                // It was removed in the meantime: send the newest one instead.
+                // The snapshot was removed in the meantime: send the newest snapshot instead.
                 let newest = common.log.snapshot().clone();
                 common.report(true, |_| {
                     format!(
@@ -427,7 +430,8 @@ impl Raft {
         match next_offset {
             None => self.record_match(from, position.index),
             Some(next) => {
-                // A second answer to an earlier chunk would double the rest of the transfer.
+                // Ignore answers to earlier chunks: acting on a duplicate answer would send every
+                // remaining chunk twice.
                 if let ProgressState::Snapshot(sending) = &mut progress.state
                     && sending.meta.position == position
                     && next < sending.meta.body_bytes

@@ -1,6 +1,6 @@
 //! Leadership transfer (thesis 3.10): refuse proposals, bring the target up to date, and tell it to
-//! start an election at once. If it has not taken over within an election timeout, this node
-//! continues to lead, unless it is no longer a voter.
+//! start an election at once. If the target has not taken over within an election timeout, this
+//! node continues to lead, unless it is no longer a voter.
 
 use super::event::TransferFailure;
 use super::raft::{Raft, Role};
@@ -12,14 +12,15 @@ use crate::types::{Index, LogPosition, NodeId, Time};
 pub(crate) struct Transfer {
     /// The node that is to lead.
     pub(crate) to: NodeId,
-    /// When to give up and continue to lead (pitfall 57).
+    /// When to give up and continue to lead (pitfall 57 in `docs/raft.md`).
     pub(crate) until: Time,
-    /// Whether somebody asked for it and waits for the result. Otherwise this node decided itself.
+    /// Whether a caller requested the transfer and waits for the result. `false` if this node
+    /// started the transfer by itself.
     pub(crate) requested: bool,
 }
 
 impl Raft {
-    /// Handles the request for another leader, from an operator or before a clean shutdown.
+    /// Handles a request to transfer leadership, from an operator or before a clean shutdown.
     pub(crate) fn transfer_on_request(&mut self, to: Option<NodeId>) {
         if let Err(failure) = self.transfer(to, true) {
             self.common.out.effects.transfers.push(Err(failure));
@@ -39,8 +40,9 @@ impl Raft {
             return Err(TransferFailure::InProgress);
         }
         let membership = common.membership();
-        // The most up-to-date voter; if there are several, the one heard from last. One that
-        // restores its state from a snapshot could not serve yet.
+        // The most up-to-date voter; if there are several, the one heard from last. Voters that are
+        // restoring their state from a snapshot (`applied` is 0) rank last, because they could not
+        // serve yet.
         let best = leader
             .progress
             .iter()
@@ -91,8 +93,8 @@ impl Raft {
     /// The leader asks us to start an election at once, without a pre-vote.
     pub(crate) fn handle_timeout_now(&mut self, from: NodeId, last: LogPosition) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
-        // A late message names a last entry that the leader has long passed. The message is ignored
-        // unless our log ends with exactly that entry (pitfall 55).
+        // Ignore the message unless our log ends with exactly the entry `last`. A delayed message
+        // names an older entry, and must not start an election (pitfall 55).
         let held = common.last() == last;
         let is_ready = common.may_campaign() && !common.snapshots.installing();
         if follower.leader == Some(from) && held && is_ready {

@@ -1,15 +1,16 @@
 //! Adaptive batching: how long requests of clients are held back, so that many of them share one
-//! pass, one write and one message to each follower.
+//! pass (one run of the step loop), one write and one message to each follower.
 //!
 //! There are two reasons to hold requests back:
 //!
 //! - **A batch is on its way** to a majority. New requests would only wait in the core.
 //! - **A batch was just answered.** Clients that send one request after the other send their next
-//!   one now. If the requests that are already here formed a batch at once, these next ones would
-//!   have to wait until it is answered, and the two groups of clients would take turns for ever, in
-//!   smaller batches. So the next batch waits until as many requests have arrived as were answered.
-//!   Clients that do not wait for an answer before the next request (an open loop) must not suffer
-//!   from this: if the expected requests do not arrive, such waits become ever rarer.
+//!   one now. If the requests that are already queued formed a batch at once, the new requests
+//!   would have to wait until that batch is answered, and the two groups of clients would take
+//!   turns forever, in smaller batches. So the next batch waits until as many new requests have
+//!   arrived as were answered. Clients that do not wait for an answer before the next request (an
+//!   open loop) must not suffer from this: if the expected requests do not arrive, this wait is
+//!   skipped more and more often.
 //!
 //! Both waits are measured in *rounds*: a round begins when a batch is admitted (taken by a pass),
 //! and ends when it is answered. This file uses no clock and no lock: each pass provides the time,
@@ -20,17 +21,20 @@ use std::time::Duration;
 use crate::types::Time;
 
 /// While a batch is on its way, requests wait for at most twice the usual time of a round, within
-/// these bounds. Longer: a slow or distant majority delays requests that need not wait for it.
-/// Shorter: if rounds take longer than that, batches are smaller than they could be.
+/// these bounds. With larger bounds, a slow or distant majority delays requests that need not wait
+/// for it. With smaller bounds, batches are smaller than they could be whenever a round exceeds the
+/// bound.
 const UNDER_WAY_MIN: Duration = Duration::from_millis(1);
 const UNDER_WAY_MAX: Duration = Duration::from_millis(10);
 
-/// How long to wait at most for the clients that were answered, unless a round takes longer.
-/// Longer: the clients that are here pay for those that have gone away. Shorter: when the processor
-/// is busy with answers, a quarter of the clients misses the batch.
+/// The longest wait for the next requests of the clients that were just answered, unless the usual
+/// round takes longer. With a larger value, queued requests wait longer for clients that have gone
+/// away. With a smaller value, a quarter of the clients miss the batch when the processor is busy
+/// sending answers.
 const RETURN_MAX: Duration = Duration::from_millis(2);
 
-/// After this many failed waits in a row, only one round in 2^6 = 64 is followed by a wait.
+/// A wait fails if too few of the answered clients send another request. After this many failed
+/// waits in a row, only one round in 2^6 = 64 is followed by a wait.
 const FAILED_WAITS_MAX: u32 = 6;
 
 /// What the next batch waits for.
@@ -38,7 +42,7 @@ const FAILED_WAITS_MAX: u32 = 6;
 pub(crate) struct BatchWait {
     /// As soon as there are this many requests, they are admitted.
     pub(crate) enough: usize,
-    /// At this time the requests that are there are admitted.
+    /// At this time the queued requests are admitted, however few there are.
     pub(crate) until: Time,
 }
 
@@ -60,7 +64,7 @@ pub(crate) struct BatchWindow {
 #[derive(Clone, Copy, Debug)]
 struct ExpectedClients {
     answered: usize,
-    /// How many requests of other clients were held back at that time.
+    /// How many requests of other clients were held back when the answers were sent.
     held_back: usize,
     until: Time,
 }
@@ -77,9 +81,9 @@ impl BatchWindow {
         (now < until && 1 < enough).then_some(BatchWait { enough, until })
     }
 
-    /// `count` requests were admitted. The wait before that succeeded if three quarters of the
-    /// answered clients have returned. Half would prove nothing, because in an open loop every
-    /// round brings as many requests as the one before.
+    /// Records that `count` requests were admitted. The preceding wait succeeded if three quarters
+    /// of the answered clients have sent another request. Half would prove nothing, because in an
+    /// open loop every round brings as many requests as the previous round.
     pub(crate) fn admitted(&mut self, now: Time, count: usize) {
         if count == 0 {
             return;
@@ -108,7 +112,7 @@ impl BatchWindow {
             self.rounds_to_skip -= 1;
             return;
         }
-        // To wait only as long as the round took is too short when the processor is busy with the
+        // Wait up to two rounds: one round is too short when the processor is busy sending the
         // answers.
         let until = now + (round * 2).min(RETURN_MAX.max(self.round));
         self.expected = Some(ExpectedClients { answered: count, held_back, until });
@@ -144,7 +148,7 @@ mod tests {
             window.admitted(at(60_000_000), 1);
             window.wait(at(60_000_000), true).map(|wait| wait.until.since(at(60_000_000)))
         };
-        let until = until_after(&mut window, 3000).expect("it is under way");
+        let until = until_after(&mut window, 3000).expect("a batch is under way");
         assert!(Duration::from_micros(5900) < until && until <= Duration::from_micros(6000));
         assert_eq!(until_after(&mut window, 90_000), Some(UNDER_WAY_MAX));
     }
@@ -170,8 +174,8 @@ mod tests {
         assert_eq!(window.wait(at(5400), false), None);
     }
 
-    /// After rounds of 400 us `back` of 20 clients return: after how many of 1000 rounds is there a
-    /// wait?
+    /// Runs 1000 rounds of 400 us. After each round, `back` of the 20 answered clients send another
+    /// request. Returns how many rounds are followed by a wait.
     fn waits(back: usize) -> usize {
         let mut window = BatchWindow::default();
         let waits = (1..=1000).filter(|round| {

@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use crate::types::Time;
 
-/// Converts moments of the process's monotonic clock to [`Time`]. Copies agree.
+/// Converts moments of the process's monotonic clock to [`Time`]. All copies of a clock show the
+/// same time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: Instant,
@@ -24,7 +25,7 @@ impl Clock {
         Time(0) + moment.saturating_duration_since(self.origin)
     }
 
-    /// A deadline, or [`Time::NEVER`].
+    /// Converts an optional deadline; `None` becomes [`Time::NEVER`].
     pub(crate) fn deadline(self, moment: Option<Instant>) -> Time {
         moment.map_or(Time::NEVER, |moment| self.at(moment))
     }

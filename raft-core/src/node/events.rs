@@ -1,5 +1,5 @@
 //! The events of a node, for anybody who listens. Each listener has a bounded queue of its own, so
-//! a slow one delays nobody.
+//! a slow listener delays nobody.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -36,7 +36,7 @@ pub enum NodeEvent {
     Membership(Membership),
     /// The state machine is being replaced by a snapshot; nothing can be read meanwhile.
     Restoring(LogPosition),
-    /// The state machine holds that snapshot.
+    /// The state machine has been restored from the snapshot at this position.
     Restored(LogPosition),
     /// A snapshot of this node's state is durable.
     SnapshotTaken(LogPosition),
@@ -90,7 +90,8 @@ impl std::error::Error for NodeFailure {
     }
 }
 
-/// Receives the events of a node from the moment of its creation. Drop it to stop listening.
+/// Receives the events of a node that occur after this receiver was created. Drop the receiver to
+/// stop listening.
 pub struct EventReceiver<E> {
     queue: Arc<ListenerQueue<E>>,
 }

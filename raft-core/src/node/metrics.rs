@@ -1,6 +1,6 @@
-//! The counters of a node: plain numbers, for the program around it to export. Counting costs one
-//! relaxed atomic addition. Only the pauses of the snapshot writer depend on a counter
-//! (`throttle.rs`).
+//! The counters of a node: plain numbers, for the embedding program to export. Counting costs one
+//! relaxed atomic addition. Counters do not affect behavior, with one exception: the pauses of the
+//! snapshot writer depend on `written_bytes` (`throttle.rs`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,7 +27,7 @@ macro_rules! counters {
             pub sync_buckets: [u64; SYNC_BUCKETS_MICROS.len() + 1],
         }
 
-        /// The live side of [`NodeMetrics`].
+        /// The atomic counters of which [`NodeMetrics`] is a copy.
         #[derive(Debug, Default)]
         pub(crate) struct Counters {
             $(pub(crate) $name: Counter,)*
@@ -78,7 +78,7 @@ counters! {
     elections,
     /// Times this node saw a new leader (itself included).
     leader_changes,
-    /// Passes of the step loop.
+    /// Passes (runs) of the step loop. Each pass handles the events that were waiting.
     passes,
     /// Batches written to the log, each with one sync.
     syncs,
@@ -86,7 +86,7 @@ counters! {
     sync_micros,
     /// Syncs that took longer than [`NodeOptions::slow_sync`](super::NodeOptions::slow_sync).
     slow_syncs,
-    /// Writes of the core in these batches.
+    /// Write requests of the consensus core that the synced batches contained.
     writes,
     /// Bytes written to the log.
     written_bytes,
@@ -101,8 +101,8 @@ counters! {
 }
 
 impl Counters {
-    /// These writes are synced. Without `bytes`, nothing was written to the log, and there was no
-    /// sync: they contained only chunks of snapshots.
+    /// Counts one synced batch of `writes` writes. If `bytes` is 0, nothing is counted: the batch
+    /// contained only snapshot chunks, so the log was neither written nor synced.
     pub(crate) fn synced(&self, took: Duration, writes: u64, bytes: u64) {
         if bytes == 0 {
             return;

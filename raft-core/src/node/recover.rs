@@ -35,17 +35,18 @@ pub struct StoppedNode {
     _lock: Box<dyn Send + Sync>,
 }
 
-/// What the log of a stopped node says, apart from the state that it results in.
+/// A summary of a stopped node's log: positions, members and term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoppedLog {
-    /// The last entry. The larger it is, the more the node knows: by term first, then by index.
+    /// The last entry. A node with a higher position (by term first, then by index) is more up to
+    /// date.
     pub last: LogPosition,
-    /// The last entry that its newest snapshot covers.
+    /// The last entry that the node's newest snapshot covers.
     pub snapshot: Option<LogPosition>,
     /// The membership in force.
     pub membership: Membership,
-    /// Everybody in this membership, and in earlier ones that the directory still contains. The
-    /// newest one may never have been committed.
+    /// The members of `membership` and of all earlier memberships in the directory. Earlier ones
+    /// are included because the newest may never have been committed.
     pub known_members: BTreeSet<Member>,
     /// The latest term that the node knew.
     pub term: Term,
@@ -72,17 +73,17 @@ impl StoppedNode {
         Ok(StoppedNode { disk, meta, cluster, _lock: lock })
     }
 
-    /// Which node it is.
+    /// The identity of the node.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// The cluster to which it belongs.
+    /// The cluster to which the node belongs.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Everything in the directory, without a state machine.
+    /// Reads the term, the vote, the snapshot metadata and the log, without applying anything.
     pub fn recovered(&self) -> Result<Recovered, RecoverError> {
         Ok(Storage::read(Arc::clone(&self.disk), &self.meta)?.1)
     }
@@ -118,12 +119,13 @@ impl StoppedNode {
     }
 }
 
-/// Creates a node with this state in an empty directory, durably. It is the only member of a new
-/// cluster, and has the name and the address of the `old` node. The state becomes a snapshot, at
-/// the position of the last entry in the old `log`. The ids of the node and of the cluster are
+/// Creates a node with this state in an empty directory, durably. The node is the only member of a
+/// new cluster, and has the name and the address of the `old` node. The state becomes a snapshot,
+/// at the position of the last entry in the old `log`. The ids of the node and of the cluster are
 /// random.
 ///
-/// META is written last, so no node starts on a directory that was not completed.
+/// The `META` file (the node's identity) is written last, so no node starts on a directory that was
+/// not completed.
 ///
 /// # Panics
 ///
@@ -139,8 +141,8 @@ pub fn create_recovered<S: StateMachine>(
     let cluster = ClusterId(random_bits());
     let new = Meta { cluster: Some(cluster), ..Meta::create(&old.meta.name, random_bits()) };
     let name = new.name.clone();
-    // A node that was removed from its cluster has no address there. It does not matter: a node
-    // that is alone records its address when it starts.
+    // A node that was removed from its cluster has no address in the membership. The placeholder is
+    // harmless: the only member of a cluster records its address when it starts.
     let known = log.membership.member(old.meta.node_id);
     let address = known.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
     let alone = Membership::of_voters([(new.node_id, Member { name, address })]);
@@ -151,7 +153,8 @@ pub fn create_recovered<S: StateMachine>(
 }
 
 /// Makes a fresh data directory the only member of a new cluster that begins with this state. The
-/// log begins after the entry `last`. If the process dies in between, the directory is still fresh.
+/// log begins after the entry `last`. If the process dies before this function has finished, the
+/// directory is still fresh.
 ///
 /// # Panics
 ///

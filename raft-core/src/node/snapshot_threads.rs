@@ -1,6 +1,6 @@
-//! The two threads that read and write snapshot files, so that neither a pass of the step loop nor
-//! the log has to wait for them. One writes snapshots of our own state. The other reads snapshots,
-//! for followers and for our own state machine.
+//! The two threads that read and write snapshot files, so that neither the step loop nor the log
+//! writer has to wait for that IO. One thread writes snapshots of our own state. The other reads
+//! snapshots, for followers and for our own state machine.
 
 use std::sync::atomic::AtomicBool;
 
@@ -18,11 +18,13 @@ use crate::write::SnapshotMeta;
 pub(crate) enum SnapshotReadJob {
     /// A range of bytes of the file, for a follower.
     Chunk(ChunkRequest),
-    /// A piece as the state machine once returned it, for our own state machine.
+    /// A piece, to restore our own state machine. A piece is one block of data, exactly as the
+    /// state machine produced it when the snapshot was taken.
     Piece(PieceRequest),
 }
 
-/// Writes a snapshot, with pauses in which others can use the disk. `stopping` ends it early.
+/// Writes a snapshot, with pauses in which other threads can use the disk. Gives up once `stopping`
+/// is set.
 pub(crate) fn write<S: StateMachine>(
     shared: &NodeShared<S>,
     snapshots: &SnapshotStore,
@@ -46,8 +48,8 @@ pub(crate) fn write<S: StateMachine>(
     }
 }
 
-/// Writes the file piece by piece, then reads it back before it gets its final name, with a pause
-/// after each piece. `None`: the node is stopping, and the file was removed.
+/// Writes the file piece by piece, verifies it by reading it back, and then gives it its final
+/// name. Pauses after each piece. `None`: the node is stopping, and the file was removed.
 fn write_file(
     snapshots: &SnapshotStore,
     mut throttle: Throttle<'_>,
@@ -60,8 +62,8 @@ fn write_file(
             return Ok(None);
         }
     }
-    // Dropped early: while the view of the state exists, the state machine may have to copy
-    // whatever it changes.
+    // Drop the job early: it holds a frozen view of the state, and while that view exists, the
+    // state machine may have to copy whatever it changes.
     drop(job);
     let mut sealed = writer.seal()?;
     while sealed.check_piece()? {

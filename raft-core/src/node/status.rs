@@ -6,8 +6,8 @@ use crate::replica::Replica;
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
-/// The state of a node after one of its passes. It is published before the answers of that pass, so
-/// anybody who has an answer sees a status that includes it.
+/// The state of a node after a pass (one run of the step loop). The status is published before the
+/// answers of that pass, so a client that has its answer sees a status that reflects its request.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
     /// The core: role, term, leader, positions in the log, membership, peers.

@@ -1,16 +1,19 @@
-//! The step loop: passes over the replica, one at a time. The thread that delivers an event runs a
-//! pass if no other thread is in one; otherwise the raft thread runs one afterwards.
+//! The step loop. One run of it is called a *pass*: it takes the waiting events, steps the replica,
+//! and hands out the resulting work. Only the thread that holds the `StepPermit` may run a pass.
+//! The thread that delivers an event runs the pass itself if the permit is free; otherwise the raft
+//! thread runs a pass afterwards.
 //!
 //! Waking a thread takes longer than most passes. So a thread that has read a message from its
-//! socket, or has synced the log, does not wake another one to report it, but runs the pass itself.
-//! The raft thread wakes at deadlines, and handles what arrived during the pass of another thread.
-//! A pass never waits, so the thread that runs it soon continues with its own work.
+//! socket, or has synced the log, does not wake another thread to handle that event, but runs the
+//! pass itself. The raft thread wakes at deadlines, and handles what arrived during the pass of
+//! another thread. A pass never waits, so the thread that runs it soon continues with its own work.
 //!
 //! Snapshot threads leave their passes to the raft thread ([`Inbox::hand_off`]), so that no other
-//! thread ever has to wait for them. So do clients of the library, because they may hold locks that
-//! a pass takes. With [`NodeOptions::step_on_caller`] the program states that they do not: then a
-//! client whose request is the only one runs the pass itself. Batches are left to the raft thread
-//! even then, so that the thread that submits requests can submit more in the meantime.
+//! thread ever has to wait for a snapshot thread. Callers of the library also leave their passes to
+//! the raft thread, because they may hold locks that a pass takes. With
+//! [`NodeOptions::step_on_caller`] the program promises that its callers hold no such locks: then a
+//! caller whose request is the only one waiting runs the pass itself. Batches are left to the raft
+//! thread even then, so that the thread that submits requests can submit more in the meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller
@@ -48,25 +51,25 @@ impl<S: StateMachine> NodeShared<S> {
     }
 
     /// Runs a pass, writes and syncs the log, reports that to the replica in another pass, and so
-    /// on, until there is nothing to write or another thread has the permit. Waits for the disk
-    /// only if it is fast; otherwise the WAL thread writes, and this one can receive more in the
-    /// meantime.
+    /// on, until there is nothing to write or another thread has the permit. The calling thread
+    /// waits for the disk only if the last sync was fast; otherwise the WAL thread writes, and the
+    /// calling thread can receive more messages in the meantime.
     pub(crate) fn step_and_sync(&self, permit: StepPermit) {
         let mut next = Some(permit);
         while let Some(permit) = next {
             if !self.pass(permit).has_writes {
                 return;
             }
-            // Another thread that is writing now may have missed these writes. Then the WAL thread
-            // writes them next.
+            // If another thread holds the writer, its batch may not include our writes, so wake the
+            // WAL thread to write them next.
             let writer = self.wal_writer.try_lock().ok();
             let Some(mut writer) = writer.filter(|it| it.as_ref().is_none_or(WalWriter::is_quick))
             else {
                 return self.wal.wake();
             };
             let inputs = self.write_log(&mut writer);
-            // Before another thread can write, so that the replica is told of writes in their
-            // order.
+            // Queue the results while still holding the writer, so that the replica learns of
+            // synced writes in order.
             next = self.inbox.add_results(inputs);
         }
     }
@@ -77,8 +80,8 @@ impl<S: StateMachine> NodeShared<S> {
         let passed = stepper.as_mut().map(|it| catch_unwind(AssertUnwindSafe(|| it.pass())));
         let result = match passed {
             Some(Ok(result)) => result,
-            // The node has failed. Dropping the stepper ends the node's other threads. The thread
-            // that ran the pass may have nothing to do with the failure, so it continues.
+            // The node has failed. Dropping the stepper ends the node's other threads. The panic is
+            // not propagated, because the calling thread may have nothing to do with the failure.
             Some(Err(_)) => {
                 drop(stepper.take());
                 self.abandon(NodeFailure::Panicked { thread: worker::RAFT });
@@ -92,7 +95,8 @@ impl<S: StateMachine> NodeShared<S> {
     }
 }
 
-/// After this only the raft thread gets the permit, and ends.
+/// The result of a pass on a failed or stopped node. Afterwards only the raft thread gets the
+/// permit, and that thread then exits.
 const LAST: PassResult = PassResult {
     has_writes: false,
     threshold: BatchThreshold::NONE,

@@ -1,12 +1,12 @@
-//! Keeps the snapshot writer from slowing down clients: after each piece of work it rests, in
-//! proportion to the time that the work took. So it uses a fixed share of the disk and of one core,
-//! on slow and on fast machines.
+//! Keeps the snapshot writer from slowing down clients: after each step of its work, the writer
+//! rests (sleeps) in proportion to the time that the step took. So the writer uses a fixed share of
+//! the disk and of one core, on slow and on fast machines.
 //!
-//! The limit is memory: until a snapshot is written, the log before it cannot be discarded. The
-//! more the log has grown in the meantime, the shorter are the rests; from [`GROWTH_MAX_BYTES`] on
-//! there are none.
+//! Resting costs memory: the log entries that a snapshot covers cannot be discarded until the
+//! snapshot is written. So the rests get shorter as the log grows, and stop once the log has grown
+//! by [`GROWTH_MAX_BYTES`].
 //!
-//! [`rest_after`] is the rule, and [`Throttle`] applies it.
+//! [`rest_after`] computes the length of a rest, and [`Throttle`] sleeps that long.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -15,12 +15,13 @@ use std::time::{Duration, Instant};
 use super::metrics::Counter;
 
 /// Rests are three times as long as the work, so the writer uses a quarter of the disk and of a
-/// core, and a snapshot of 300 MB takes about two seconds. Smaller: clients are slowed down more.
-/// Larger: the log grows for longer.
+/// core, and a snapshot of 300 MB takes about two seconds. A smaller value slows clients down more.
+/// A larger value makes the snapshot take longer, so the log grows more in the meantime.
 const REST_PER_WORK: u32 = 3;
 
-/// The longest rest, so that a snapshot is finished in time even on a busy machine or disk. For one
-/// of 300 MB, written and read back in pieces of 256 KiB, all rests together take at most 12 s.
+/// The longest rest, so that a snapshot is finished in time even on a busy machine or disk. For a
+/// snapshot of 300 MB, written and read back in pieces of 256 KiB, all rests together take at most
+/// 12 s.
 const REST_MAX: Duration = Duration::from_millis(5);
 
 /// How much the log may grow before the writer goes as fast as it can.
@@ -34,21 +35,24 @@ fn rest_after(worked: Duration, grown_bytes: u64) -> Duration {
     rest * (kib_left as u32) / ((GROWTH_MAX_BYTES >> 10) as u32)
 }
 
+/// Paces the writing of one snapshot.
 pub(crate) struct Throttle<'a> {
     stopping: &'a AtomicBool,
-    written: &'a Counter,
-    written_at_start: u64,
+    log_bytes_written: &'a Counter,
+    log_bytes_at_start: u64,
     work_since: Instant,
 }
 
 impl<'a> Throttle<'a> {
-    pub(crate) fn begin(stopping: &'a AtomicBool, written: &'a Counter) -> Throttle<'a> {
-        Throttle { stopping, written, written_at_start: written.get(), work_since: Instant::now() }
+    pub(crate) fn begin(stopping: &'a AtomicBool, log_bytes_written: &'a Counter) -> Throttle<'a> {
+        let log_bytes_at_start = log_bytes_written.get();
+        Throttle { stopping, log_bytes_written, log_bytes_at_start, work_since: Instant::now() }
     }
 
-    /// Rests after a piece of work. Returns `false` if the node is stopping.
+    /// Rests in proportion to the time worked since the last rest. Returns `false` if the node is
+    /// stopping.
     pub(crate) fn rest_unless_stopping(&mut self) -> bool {
-        let grown = self.written.get() - self.written_at_start;
+        let grown = self.log_bytes_written.get() - self.log_bytes_at_start;
         thread::sleep(rest_after(self.work_since.elapsed(), grown));
         self.work_since = Instant::now();
         !self.stopping.load(Ordering::Relaxed)

@@ -1,6 +1,7 @@
-//! A [`Ticket`] for an answer that another thread gives later. A thread can wait for it and a task
-//! can await it, without any async runtime. Every ticket gets an answer: if the answering side is
-//! dropped without giving one, the ticket gets the default that was defined for this case.
+//! A [`Ticket`] is a one-shot channel for an answer that another thread gives later. A thread can
+//! block on a ticket and a task can await it, without any async runtime. Every ticket gets an
+//! answer: if the answering side is dropped without giving one, the ticket gets the fallback answer
+//! that was chosen when the ticket was created.
 
 use std::fmt;
 use std::future::Future;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use super::lock;
 
-/// The receiving side of an answer. It may be dropped; the request continues.
+/// The receiving side of an answer. Dropping a ticket does not cancel the request.
 #[must_use = "a ticket is the only way to learn the answer"]
 pub struct Ticket<T> {
     slot: Arc<TicketSlot<T>>,
@@ -39,7 +40,8 @@ struct TicketState<T> {
     has_sleeper: bool,
 }
 
-/// A ticket and the side that answers it; `abandoned` answers when that side is dropped.
+/// Creates a ticket and its responder. If the responder is dropped without answering, `abandoned`
+/// supplies the answer.
 pub(crate) fn ticket<T>(abandoned: fn() -> T) -> (Responder<T>, Ticket<T>) {
     let state = TicketState { answer: None, done: false, waker: None, has_sleeper: false };
     let slot = Arc::new(TicketSlot { state: Mutex::new(state), answered: Condvar::new() });

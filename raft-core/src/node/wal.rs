@@ -3,9 +3,9 @@
 //! The thread that has the writer takes *all* waiting writes into one batch with one sync. While
 //! that sync runs, the next batch collects in the queue, so no timer is needed to fill batches.
 //!
-//! Writing means waiting for the disk. This is done by the WAL thread, or by a thread that may wait
-//! (`step_loop.rs`): one that reads a leader's appends has nothing else to do until they are
-//! written.
+//! Writing means waiting for the disk. This is done by the WAL thread, or by another thread that is
+//! allowed to block (`step_loop.rs`). For example, the thread that reads a leader's appends has
+//! nothing else to do until those appends are written.
 //!
 //! All decisions are made by the [`LogWriter`]. This file adds the queue in front of it, and
 //! the clock.
@@ -36,16 +36,16 @@ pub(crate) struct WalQueue {
 
 struct QueueState {
     writes: Vec<Write>,
-    /// The segment that was requested, or why there is none.
+    /// The next segment (log file) once the `files` thread has created it, or the error.
     new_segment: Option<Result<NewSegment, StorageError>>,
     closed: bool,
-    /// When there is something to do, even if no write comes.
+    /// When the log writer must run next, even if no write arrives.
     due: Time,
     /// When the WAL thread wakes up by itself; `None` if it is awake, or is being woken.
     sleeps_until: Option<Time>,
 }
 
-/// A job on log files for which the log does not wait.
+/// A background job for the `files` thread: create the next log file, or remove old files.
 pub(crate) enum FileJob {
     Create(SegmentJob),
     Remove(Removal),
@@ -59,7 +59,7 @@ pub(crate) struct WalWriter {
     last_sync: Duration,
 }
 
-/// If syncs take longer than this, a thread that delivers entries leaves them to the WAL thread.
+/// If syncs take longer than this, the thread that receives entries lets the WAL thread write them.
 /// Entries that arrive during a sync then join the next batch, instead of waiting in the socket
 /// until the leader considers them lost.
 const QUICK_SYNC_MAX: Duration = Duration::from_millis(5);
@@ -96,13 +96,14 @@ impl WalQueue {
         WalQueue { state: Mutex::new(state), arrived: Condvar::new() }
     }
 
-    /// Adds a write, whose id follows that of the last one. The thread that runs the pass then
-    /// writes it, or wakes the WAL thread.
+    /// Queues a write, whose id must follow that of the previous write. Wakes nobody: after its
+    /// pass (run of the step loop), the calling thread either writes the log itself or calls
+    /// `wake`.
     pub(crate) fn push(&self, write: Write) {
         lock(&self.state).writes.push(write);
     }
 
-    /// Wakes the WAL thread to write what waits.
+    /// Wakes the WAL thread to write the queued writes.
     pub(crate) fn wake(&self) {
         self.change(|_| {});
     }
@@ -115,14 +116,14 @@ impl WalQueue {
         let mut state = lock(&self.state);
         change(&mut state);
         let sleeps = state.sleeps_until.take().is_some();
-        // The woken thread needs the lock at once.
+        // Unlock before notifying, because the woken thread needs the lock at once.
         drop(state);
         if sleeps {
             self.arrived.notify_one();
         }
     }
 
-    /// Sets when there is something to do, if no write comes before.
+    /// Sets when the log writer must run next, even if no write arrives.
     fn set_due(&self, due: Time) {
         let mut state = lock(&self.state);
         state.due = due;
@@ -156,7 +157,8 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
         let mut writer = lock(&shared.wal_writer);
         let inputs = shared.write_log(&mut writer);
         let is_over = writer.is_none();
-        // Before another thread can write, so that the replica is told of writes in their order.
+        // Queue the results while still holding the writer, so that the replica learns of synced
+        // writes in order.
         let permit = if inputs.is_empty() { None } else { shared.inbox.add_results(inputs) };
         drop(writer);
         if let Some(permit) = permit {
@@ -169,8 +171,8 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
 }
 
 impl<S: StateMachine> NodeShared<S> {
-    /// Writes and syncs everything that waits, and returns what the replica has to know. After the
-    /// last write, or a failure, `writer` is `None`.
+    /// Writes and syncs all queued writes, and returns the results for the replica. After the last
+    /// write, or a failure, `writer` is `None`.
     pub(crate) fn write_log(&self, writer: &mut Option<WalWriter>) -> Vec<Input> {
         let Some(it) = writer else { return Vec::new() };
         let failure = match catch_unwind(AssertUnwindSafe(|| it.write(self))) {
@@ -184,7 +186,7 @@ impl<S: StateMachine> NodeShared<S> {
                 log::error!("the log cannot be written any more, the node stops: {error}");
                 NodeFailure::Storage(error)
             }
-            // The thread may have nothing to do with the failure, so it continues.
+            // Do not propagate the panic: the calling thread may have nothing to do with it.
             Err(_) => NodeFailure::Panicked { thread: worker::WAL },
         };
         *writer = None;
@@ -207,7 +209,8 @@ impl WalWriter {
         self.last_sync <= QUICK_SYNC_MAX
     }
 
-    /// Writes one batch. Also returns whether it was the last one of this node.
+    /// Writes one batch. Returns the results for the replica, and whether this was the final batch
+    /// because the queue is closed.
     fn write<S: StateMachine>(
         &mut self,
         shared: &NodeShared<S>,

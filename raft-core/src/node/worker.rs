@@ -1,5 +1,5 @@
-//! The threads of a node. Each runs its jobs in order, and if one panics the others do not wait for
-//! it.
+//! Starts the threads of a node. If a thread panics, the whole node fails, so that no other thread
+//! waits forever for its results.
 
 use std::io;
 use std::sync::Arc;
@@ -10,26 +10,28 @@ use super::events::NodeFailure;
 use super::handle::NodeShared;
 use crate::state_machine::StateMachine;
 
-/// The names of the threads whose work other threads may also do.
+/// The names of the raft thread and the WAL thread. Other threads sometimes do the work of these
+/// two; a panic in that work is still reported under these names.
 pub(crate) const RAFT: &str = "raft";
 pub(crate) const WAL: &str = "wal";
 
-/// Starts a thread of a node. If it panics, the node fails.
+/// Starts a thread of a node. If the thread panics, the node fails.
 pub(crate) fn spawn<S: StateMachine>(
     shared: &Arc<NodeShared<S>>,
     name: &'static str,
     body: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let watch = PanicWatch { shared: Arc::clone(shared), thread: name };
+    let guard = PanicGuard { shared: Arc::clone(shared), thread: name };
     thread::Builder::new().name(name.to_owned()).spawn(move || {
-        // Dropped last, after everything the body owned.
-        let _watch = watch;
+        // The guard is dropped last, so it reports a panic only after everything that `body` owned
+        // has been dropped.
+        let _guard = guard;
         body();
     })
 }
 
-/// Starts a thread that runs the jobs it is sent, in order, until the sender is dropped. Its queue
-/// is not bounded: the sender limits how many jobs are in progress.
+/// Starts a thread that runs the jobs it is sent, in order, until the sender is dropped. The job
+/// queue is unbounded, so the caller must limit how many jobs are in progress.
 pub(crate) fn spawn_for_jobs<S: StateMachine, J: Send + 'static>(
     shared: &Arc<NodeShared<S>>,
     name: &'static str,
@@ -40,18 +42,20 @@ pub(crate) fn spawn_for_jobs<S: StateMachine, J: Send + 'static>(
     Ok((sender, thread))
 }
 
-struct PanicWatch<S: StateMachine> {
+/// Makes the node fail if the thread that owns this guard panics.
+struct PanicGuard<S: StateMachine> {
     shared: Arc<NodeShared<S>>,
     thread: &'static str,
 }
 
-impl<S: StateMachine> Drop for PanicWatch<S> {
+impl<S: StateMachine> Drop for PanicGuard<S> {
     fn drop(&mut self) {
         if !thread::panicking() {
             return;
         }
         let failure = NodeFailure::Panicked { thread: self.thread };
-        // `fail` relies on the next pass to end the node; without this thread there may be none.
+        // `fail` only queues an event, and relies on the raft thread to handle it and end the node.
+        // If the raft thread itself has panicked, `abandon` ends the node directly.
         if self.thread == RAFT {
             self.shared.abandon(failure);
         } else {

@@ -1,5 +1,6 @@
-//! The operators that wait for a change of the membership. They are answered when its entry is
-//! committed and applied, when it cannot be committed any more, or when their deadline has passed.
+//! The requests for a membership change that are still waiting. A request is answered when its
+//! entry is committed and applied, when that entry cannot be committed any more, or when the
+//! request's deadline has passed.
 
 use super::work::MembershipFailure;
 use crate::consensus::event::MembershipRefusal;
@@ -18,8 +19,8 @@ pub(super) struct MembershipChanges {
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     id: AdminRequestId,
-    /// The position of the membership; `None` until the core has answered. Repeated requests may
-    /// wait for the same one.
+    /// The position of the membership entry; `None` until the core has answered. Repeated requests
+    /// may wait for the same entry.
     at: Option<LogPosition>,
     deadline: Time,
 }
@@ -50,7 +51,7 @@ impl MembershipChanges {
         }
     }
 
-    /// This entry was applied.
+    /// Answers the requests whose outcome is decided now that the entry `applied` was applied.
     pub(super) fn applied(&mut self, applied: LogPosition) {
         self.answer(|it| match it.at? {
             at if at == applied => Some(Ok(at)),
@@ -76,7 +77,7 @@ impl MembershipChanges {
         self.answer(|it| (it.deadline <= now).then_some(Err(unknown)));
     }
 
-    /// The replica ends.
+    /// Answers all requests with an unknown outcome, because the replica ends.
     pub(super) fn end(&mut self, cause: UnknownCause) {
         self.answer(|_| Some(Err(MembershipFailure::Unknown(cause))));
     }
@@ -91,7 +92,7 @@ impl MembershipChanges {
         std::mem::take(&mut self.answers)
     }
 
-    /// Answers those for whom `answer` returns one.
+    /// Answers and removes each waiting request for which `answer` returns `Some`.
     fn answer(&mut self, answer: impl Fn(&Waiting) -> Option<Answer>) {
         let answers = &mut self.answers;
         self.waiting.retain(|it| match answer(it) {

@@ -1,8 +1,8 @@
-//! One replica (layer 3): the core, the state machine, and the clients that wait for either. Every
-//! decision that needs more than one of them is made here, so that the threads of a node and the
-//! simulator run the same code.
+//! One replica (layer 3): the consensus core, the state machine, and the clients that wait for
+//! either. Every decision that needs more than one of them is made here, so that the threads of a
+//! node and the simulator run the same code.
 //!
-//! It adds to the core:
+//! The replica adds the following to the core:
 //! - committed entries are applied, and the proposals that wait for them are answered;
 //! - a read is answered once the core has confirmed it *and* its index is applied;
 //! - at its deadline, a proposal that is not in the log yet is refused, and the outcome of one that
@@ -48,7 +48,7 @@ pub struct Replica<S: StateMachine> {
     now: Time,
     /// The last applied index. Out of date while the state is being restored.
     applied: Index,
-    /// The maximum number of proposals that may wait, and also of reads.
+    /// The maximum number of waiting proposals. The same limit applies separately to reads.
     waiting_max: usize,
     /// Proposals that were passed to the core and have no position in the log yet, with their
     /// deadlines.
@@ -60,7 +60,7 @@ pub struct Replica<S: StateMachine> {
     snapshot_under_way: bool,
     /// No snapshot becomes due before this time.
     snapshot_not_before: Time,
-    /// An operator's request for a snapshot: the one that is being written, or the next.
+    /// An operator's request for a snapshot that is being written or has not been started yet.
     snapshot_request: Option<AdminRequestId>,
     /// An operator's request whose snapshot is written, and waits for its mark (the record that
     /// names it) in the log.
@@ -71,14 +71,14 @@ pub struct Replica<S: StateMachine> {
     disk_has_room: bool,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     ended: Option<UnknownCause>,
-    /// What the steps since the last `take_work` have already asked for.
+    /// The work collected since the last `take_work`.
     work: Work<S::Reply>,
 }
 
 /// The state machine is being replaced by a snapshot.
 struct Restoring {
     meta: SnapshotMeta,
-    /// The number of the piece that was requested.
+    /// The number of the snapshot piece (block of data) that was last requested from disk.
     requested: u64,
 }
 
@@ -124,7 +124,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Handles an event. `now` never goes back. The results are in the next
-    /// [`take_work`](Replica::take_work); several steps before it form a group commit.
+    /// [`take_work`](Replica::take_work); all steps between two such calls share one write (group
+    /// commit).
     pub fn step(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
         let now = self.now;
@@ -165,8 +166,8 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// What the steps since the last call ask for. All of it may be carried out at once; see
-    /// [`Work`].
+    /// Takes the work of the steps since the last call. All of it may be carried out immediately;
+    /// see [`Work`].
     pub fn take_work(&mut self) -> Work<S::Reply> {
         if self.ended.is_some() {
             return std::mem::take(&mut self.work);
@@ -188,7 +189,8 @@ impl<S: StateMachine> Replica<S> {
             }
         }
         for (id, result) in effects.membership_changes {
-            // Its entry may be covered by a snapshot that is still being restored.
+            // Use the core's applied index, not `self.applied`: the membership entry may be covered
+            // by a snapshot that is still being restored.
             self.membership_changes.placed(id, result, self.raft.log().applied());
         }
         for entry in effects.apply {
@@ -292,8 +294,8 @@ impl<S: StateMachine> Replica<S> {
             Payload::Noop | Payload::Membership(_) => None,
         };
         self.applied = at.index;
-        while let Some((id, its_own)) = self.proposals.settle(at) {
-            let outcome = if its_own {
+        while let Some((id, is_own_entry)) = self.proposals.settle(at) {
+            let outcome = if is_own_entry {
                 let reply = reply.take().expect("only a command is waited for, and only once");
                 Outcome::Applied { at, reply }
             } else {
@@ -324,7 +326,7 @@ impl<S: StateMachine> Replica<S> {
             Err(refusal) if self.reads.refuse(id) => {
                 self.work.reads.push((id, Err(refusal)));
             }
-            // It was answered when its deadline passed.
+            // The read was already answered when its deadline passed.
             Err(_) => {}
         }
     }
@@ -340,7 +342,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn expire(&mut self) {
-        // These are in the log: the next leader may still commit them.
+        // Expired proposals are in the log, so their outcome is unknown: the next leader may still
+        // commit them.
         while let Some(id) = self.proposals.take_expired(self.now) {
             self.work.answers.push((id, Outcome::Unknown(UnknownCause::Deadline)));
         }
@@ -432,7 +435,8 @@ impl<S: StateMachine> Replica<S> {
         } else if wanted && self.raft.newest_snapshot().index == self.applied {
             self.end_snapshot_request(Err(SnapshotFailure::NothingNew));
         }
-        // Otherwise what is applied is not durable here yet. A later call requests the snapshot.
+        // If a requested snapshot was not started, the applied entries are not durable on this node
+        // yet. A later call starts the snapshot.
     }
 
     fn snapshot_now(&mut self, id: AdminRequestId) {
@@ -481,7 +485,7 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    // The end.
+    // Stopping and failing.
 
     /// Ends the replica: cancels all other work, and answers everybody who waits.
     fn end(&mut self, cause: UnknownCause) {

@@ -1,6 +1,7 @@
 //! The inputs and outputs of a replica: what may happen to it ([`Input`]), and what it asks for
-//! ([`Work`]). They are those of the core (`consensus/event.rs`), and the deadlines of clients, the
-//! requests of operators, and snapshots of our own state. The replica applies entries itself.
+//! ([`Work`]). They extend the events and effects of the consensus core (`consensus/event.rs`) with
+//! client deadlines, operator requests, and snapshots of our own state. The replica applies entries
+//! itself.
 
 use bytes::Bytes;
 
@@ -39,8 +40,8 @@ pub enum Input {
     },
     /// This write and all before it are synced.
     Persisted(WriteId),
-    /// A received snapshot did not match its meta. Comes before the `Persisted` of the write that
-    /// asked for the installation.
+    /// A received snapshot did not match its metadata. Comes before the `Persisted` of the write
+    /// that asked for the installation.
     InstallFailed(LogPosition),
     /// See [`Event::NoSpaceForSnapshot`](crate::consensus::Event::NoSpaceForSnapshot).
     NoSpaceForSnapshot(LogPosition),
@@ -63,12 +64,14 @@ pub enum Input {
         snapshot: LogPosition,
         /// The number that was requested.
         number: u64,
-        /// The piece; `Ok(None)` after the last one; `Err` when it cannot be read, and why.
+        /// The piece; `Ok(None)` after the last one; `Err` with the reason if the piece cannot be
+        /// read.
         piece: Result<Option<Bytes>, String>,
     },
-    /// The snapshot that [`Work::snapshot`] asked for is durable under its name.
+    /// The snapshot that [`Work::snapshot`] asked for is durable under its final file name.
     SnapshotWritten(SnapshotMeta),
-    /// The snapshot that [`Work::snapshot`] asked for could not be written, and why.
+    /// The snapshot that [`Work::snapshot`] asked for could not be written. The string is the
+    /// reason.
     SnapshotFailed(String),
     /// An operator requests a snapshot. The answer is in [`Work::snapshots_taken`].
     SnapshotNow {
@@ -98,8 +101,9 @@ pub enum Input {
     Stop,
 }
 
-/// What the steps since the last call ask for. As with the effects of the core, all of it may be
-/// carried out at once, and in any order, except that writes keep the order of their ids.
+/// The work that results from the steps since the last `Replica::take_work`. As with the effects of
+/// the core, all of it may be carried out immediately, and in any order, except that writes keep
+/// the order of their ids.
 pub struct Work<R> {
     /// To be made durable; answer with [`Input::Persisted`].
     pub write: Option<Write>,
@@ -112,8 +116,8 @@ pub struct Work<R> {
     pub restore: Option<PieceRequest>,
     /// The outcomes of proposals. Each proposal appears exactly once.
     pub answers: Vec<(ProposalId, Outcome<R>)>,
-    /// Reads that may be answered from the current state, with its index, or why they were refused.
-    /// Each read appears exactly once.
+    /// Reads that may be answered from the current state, each with the applied index, and refused
+    /// reads, each with the reason. Each read appears exactly once.
     pub reads: Vec<(ReadId, Result<Index, ReadRefusal>)>,
     /// A snapshot to write; answer with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. At
     /// most one is requested at a time.
@@ -131,12 +135,14 @@ pub struct Work<R> {
     pub restore_error: Option<String>,
 }
 
-/// A piece of a snapshot that the state machine needs.
+/// A request to read a piece of a snapshot, to restore the state machine. A piece is one block of
+/// data, exactly as the state machine produced it when the snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PieceRequest {
     /// Which snapshot.
     pub meta: SnapshotMeta,
-    /// The number of the piece; 0 is the first one, and opens the file again.
+    /// The number of the piece; 0 is the first one, and makes the reader open the file from the
+    /// start.
     pub number: u64,
 }
 
@@ -153,11 +159,11 @@ pub struct SnapshotJob {
 /// Why a change of the membership was not made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipFailure {
-    /// It was refused before it reached the log.
+    /// The change was refused before it reached the log.
     Refused(MembershipRefusal),
     /// Another leader has committed something else in its place.
     NotApplied,
-    /// It may or may not be made, now or later.
+    /// The change may or may not be made, now or later.
     Unknown(UnknownCause),
 }
 
@@ -166,11 +172,11 @@ pub enum MembershipFailure {
 pub enum SnapshotFailure {
     /// Everything applied is in a snapshot already.
     NothingNew,
-    /// One is being written already.
+    /// Another snapshot is being written.
     InProgress,
     /// The state machine is being restored from a snapshot.
     Restoring,
-    /// It could not be written, and why.
+    /// The snapshot could not be written. The string is the reason.
     Failed(String),
     /// The node is stopping, or its disk has failed.
     Stopped,

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use super::error::StorageError;
 
 /// How many bytes of a large file are written, or truncated, between two syncs. The sync of any
-/// other file may have to wait for all of them: 2 MiB take about a millisecond on a disk that
-/// writes 2 GB/s. Smaller: more syncs, each of which may take milliseconds on a spinning disk.
-/// Larger: the log waits longer.
+/// other file may have to wait until all these bytes are on disk: 2 MiB take about a millisecond on
+/// a disk that writes 2 GB/s. A smaller value means more syncs, each of which may take milliseconds
+/// on a spinning disk. A larger value makes the log wait longer.
 pub(crate) const SLICE_BYTES: u64 = 2 << 20;
 
 /// The source for filling files with zeroes.
@@ -58,7 +58,7 @@ impl dyn Disk + '_ {
     /// one.
     pub(super) fn replace(&self, path: &str, contents: &[u8]) -> Result<(), StorageError> {
         let temporary = format!("{path}.tmp");
-        // A crash may have left one.
+        // A crash may have left the temporary file behind.
         self.remove_if_there(&temporary).map_err(self.failed("create", path))?;
         let mut file = self.create(&temporary).map_err(self.failed("create", path))?;
         file.write_at(0, contents).map_err(self.failed("write", path))?;
@@ -67,8 +67,8 @@ impl dyn Disk + '_ {
         self.sync_dir("").map_err(self.failed("sync", path))
     }
 
-    /// Reads a small file; `None` if it does not exist. Of a file that is longer than `bytes_max`,
-    /// one byte more is returned, so that the caller notices it.
+    /// Reads a small file; `None` if it does not exist. Returns at most `bytes_max + 1` bytes, so
+    /// that the caller can tell when the file is too long.
     pub(super) fn read_small(
         &self,
         path: &str,
@@ -100,9 +100,10 @@ pub trait DiskFile: Send {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
     /// Writes all of `data` at `offset`, growing the file if need be.
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Writes this many zeroes at `offset`, growing the file if need be. They are really written,
-    /// so that a later sync does not have to allocate space. Long ranges are written with syncs in
-    /// between, which also make durable what the caller has written before.
+    /// Writes `bytes` zeroes at `offset`, growing the file if need be. The zeroes are really
+    /// written (no sparse file), so that a later sync does not have to allocate space. Long ranges
+    /// are written with syncs in between, which also make durable what the caller has written
+    /// before.
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
         let end = offset.saturating_add(bytes);
         let (mut offset, mut unsynced) = (offset, 0);
@@ -143,14 +144,14 @@ pub struct FileDisk {
 }
 
 impl FileDisk {
-    /// The directory `root`. If it does not exist it is created durably, with its parents.
+    /// Opens the directory `root`. If it does not exist it is created durably, with its parents.
     pub fn open(root: impl Into<PathBuf>) -> io::Result<FileDisk> {
         let root = root.into();
         make_durable_dir(&root)?;
         Ok(FileDisk { root, read_only: false })
     }
 
-    /// The directory `root`, which is never changed: it can be read and locked, and every write
+    /// Opens the directory `root` read-only: it can be read and locked, and every write
     /// fails. Also works if the file system is mounted read-only.
     pub fn read_only(root: impl Into<PathBuf>) -> FileDisk {
         FileDisk { root: root.into(), read_only: true }
@@ -201,9 +202,9 @@ impl Disk for FileDisk {
     }
 
     /// A large file is truncated step by step before it is removed: freeing hundreds of megabytes
-    /// at once blocks a file system, and every sync on it, for tens of milliseconds. First it gets
-    /// a temporary name, durably, so that after a crash the rest is not mistaken for a complete
-    /// file.
+    /// at once blocks a file system, and every sync on it, for tens of milliseconds. The file first
+    /// gets a temporary name, durably, so that after a crash a partly truncated file is not
+    /// mistaken for a complete file.
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
         let file = self.path(path);
@@ -320,7 +321,7 @@ fn make_durable_dir(dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Files of more than one slice; no temporary file is left.
+    /// Files larger than `SLICE_BYTES` can be filled and removed, and no temporary file is left.
     #[test]
     fn large_files_are_filled_and_removed_whole() {
         let dir = tempfile::tempdir().unwrap();

@@ -18,7 +18,7 @@ pub enum StorageError {
     Damage {
         /// The file.
         file: String,
-        /// Where in it, in bytes.
+        /// The byte offset of the damage in the file.
         offset: u64,
         /// What was expected there.
         expected: String,
@@ -29,7 +29,7 @@ pub enum StorageError {
     Locked {
         /// The lock file.
         file: String,
-        /// Who holds it: `process 4711`.
+        /// The holder of the lock, for example `process 4711`.
         holder: String,
     },
     /// The data directory belongs to a node with another name.
@@ -61,19 +61,19 @@ pub enum StorageError {
     },
     /// The data directory is encrypted, and was opened without its secret.
     Encrypted {
-        /// The file that says so.
+        /// The KEY file, which marks the directory as encrypted.
         file: String,
     },
     /// The data directory was encrypted with another secret.
     WrongSecret {
-        /// The file that says so.
+        /// The KEY file, against which the secret was checked.
         file: String,
     },
     /// The data directory was opened with a secret, but its files are not encrypted.
     NotEncrypted {
-        /// The file that an encrypted directory would have.
+        /// The missing KEY file, which an encrypted directory would have.
         key: String,
-        /// A file that is there.
+        /// An unencrypted file that was found in the directory.
         found: String,
     },
     /// The secret for a data directory is too short.
@@ -83,14 +83,14 @@ pub enum StorageError {
         /// The shortest length that is accepted.
         bytes_min: usize,
     },
-    /// The file was written by a later version of this program. If its format is known here, it
-    /// uses an unknown feature.
+    /// The file was written by a later version of this program. If `found` is not above `known`,
+    /// the format is supported but the file uses an unknown feature.
     NewerFormat {
         /// The file.
         file: String,
         /// Its format.
         found: u32,
-        /// The newest format known here.
+        /// The newest format that this program knows.
         known: u32,
     },
     /// The disk is full. Nothing acknowledged is lost; the operation may be tried again later.
@@ -145,7 +145,8 @@ impl StorageError {
         matches!(self, StorageError::Damage { .. })
     }
 
-    /// What is wrong, without what to do about it: for damage that does not stop the node.
+    /// The error text without the advice to the operator. Used for damage that does not stop the
+    /// node.
     pub(crate) fn without_advice(&self) -> String {
         match self {
             StorageError::Damage { file, offset, expected, found } => {

@@ -2,7 +2,9 @@
 //! values or a description of the damage. They never access a file, and do not decide what damage
 //! means (`recovery` does).
 //!
-//! `docs/disk-format.md` contains the table of all fields, and what the checksums cover.
+//! The log consists of files called *segments*. A segment contains *batches* of records, each
+//! written with one sync. `docs/disk-format.md` contains the table of all fields, and what the
+//! checksums cover.
 
 use crc32fast::Hasher;
 
@@ -32,29 +34,30 @@ pub struct SegmentHeader {
     pub sequence: u64,
     /// The length of the file in bytes, a multiple of [`PAGE`].
     pub length: u64,
-    /// Random bits with which every checksum of a batch or record in this file begins.
+    /// Random bits that seed the checksum of every batch and record in this segment.
     pub salt: u64,
 }
 
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// The number of the batch: 1, 2, 3 ... through all segments.
+    /// The number of the batch: 1, 2, 3 ... counted across all segments.
     pub sequence: u64,
-    /// Header and records in bytes, without the zeroes up to the next page.
+    /// The length of header and records in bytes, without the zeroes up to the next page.
     pub length: u64,
     /// How many records follow.
     pub records: u32,
     /// How many of its sectors contain only zeroes; the last sector is padded with zeroes.
     pub zero_sectors: u32,
-    /// The checksum of the batch before.
+    /// The checksum of the previous batch.
     pub previous: u32,
-    /// Its own checksum.
+    /// The checksum of this header.
     pub crc: u32,
 }
 
 impl BatchHeader {
-    /// The number of the next batch. It wraps, because a file can contain any number.
+    /// The number of the next batch. Wraps on overflow, because a number read from a file can have
+    /// any value.
     pub fn next_sequence(&self) -> u64 {
         self.sequence.wrapping_add(1)
     }
@@ -84,7 +87,8 @@ pub enum RecordKind {
 pub struct Record<P> {
     /// Its kind.
     pub kind: RecordKind,
-    /// A detail of the kind.
+    /// For an entry, the type of its payload. For a `Mark`, 1 if the log restarts after the
+    /// snapshot. Otherwise 0.
     pub sub_kind: u8,
     /// The index of the entry that the record is about; 0 if there is none.
     pub index: u64,
@@ -112,7 +116,7 @@ pub enum HeaderError {
     Damaged(Mismatch),
     /// This program does not know its format, or one of its feature bits.
     Newer {
-        /// Its format. If this program knows it, a feature bit is unknown.
+        /// The segment's format. If this program knows that format, a feature bit is unknown.
         found: u32,
     },
 }
@@ -266,8 +270,8 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     out[16..24].copy_from_slice(&length.to_le_bytes());
     out[24..28].copy_from_slice(&count.to_le_bytes());
     out[32..36].copy_from_slice(&previous.to_le_bytes());
-    // The sector of the header is never all zero, so its two missing fields do not change this
-    // count.
+    // The sector of the header is never all zero, so the two fields that are filled in below do not
+    // change this count.
     let zero_sectors = zero_sectors(&out[..up_to_sector(length) as usize]);
     out[28..32].copy_from_slice(&zero_sectors.to_le_bytes());
     let crc = checksum.crc([offset, 0], &[&out[8..BATCH_HEAD]]);
@@ -297,8 +301,8 @@ fn encode_record<P: AsRef<[u8]>>(
 }
 
 /// Reads the batch header at `offset` of the segment `file`. The offset must be a multiple of
-/// [`PAGE`], and inside the file. `None` is a sector of zeroes: nothing was written here, or it was
-/// lost.
+/// [`PAGE`], and inside the file. Returns `None` for a sector of zeroes: nothing was written there,
+/// or the write was lost.
 pub fn read_batch_header(
     checksum: &SegmentChecksum,
     file: &[u8],
@@ -422,7 +426,7 @@ pub fn up_to_sector(bytes: u64) -> u64 {
     bytes.next_multiple_of(SECTOR as u64)
 }
 
-/// The CRC-32 of all these bytes except four at `field`, where it is stored.
+/// The CRC-32 of `bytes`, skipping the four bytes at offset `field` that store the CRC itself.
 pub(super) fn crc_without_field(bytes: &[u8], field: usize) -> u32 {
     let mut hasher = Hasher::new();
     hasher.update(&bytes[..field]);
@@ -439,11 +443,11 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let field = bytes[at..at + 4].try_into().expect("a range of 4 is 4 long");
+    let field = bytes[at..at + 4].try_into().expect("the slice has 4 bytes");
     u32::from_le_bytes(field)
 }
 
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let field = bytes[at..at + 8].try_into().expect("a range of 8 is 8 long");
+    let field = bytes[at..at + 8].try_into().expect("the slice has 8 bytes");
     u64::from_le_bytes(field)
 }

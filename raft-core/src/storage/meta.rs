@@ -35,10 +35,10 @@ use crate::types::{ClusterId, NodeId};
 /// The newest format of a data directory that this program reads, and the one it writes.
 pub const FORMAT: u32 = 1;
 
-/// The file's name.
+/// The name of the identity file.
 pub const META: &str = "META";
 
-/// The lock's name.
+/// The name of the lock file.
 pub const LOCK: &str = "LOCK";
 
 /// The name of the file that only an encrypted directory has.
@@ -70,8 +70,8 @@ pub struct Meta {
 
 impl DataDir {
     /// Takes the lock, then reads META and makes sure that it is durable. In a fresh directory it
-    /// creates META, with `wanted_name` (or the printed id, if there is none) and with `random` as
-    /// the node id.
+    /// creates META, with `wanted_name` as the name (by default the printed node id) and with
+    /// `random` as the node id.
     ///
     /// It refuses a directory in use ([`StorageError::Locked`]), one whose name is not
     /// `wanted_name` ([`StorageError::WrongName`]), one with a log or a snapshot but without META,
@@ -107,8 +107,8 @@ impl DataDir {
         &self.meta
     }
 
-    /// Records durably that this node belongs to `cluster`. Its log must exist already, because
-    /// from now on each start expects one.
+    /// Records durably that this node belongs to `cluster`. The node's log must exist already,
+    /// because from now on each start expects a log.
     ///
     /// # Panics
     ///
@@ -128,7 +128,8 @@ impl Meta {
     ///
     /// # Panics
     ///
-    /// When the name is empty or longer than [`NAME_BYTES_MAX`]; [`DataDir::open`] refuses it.
+    /// When the name is empty or longer than [`NAME_BYTES_MAX`]. [`DataDir::open`] returns an error
+    /// for such a name instead.
     pub fn create(name: &str, random: u64) -> Meta {
         assert!(is_name(name), "a node's name has 1 to {NAME_BYTES_MAX} bytes");
         Meta { node_id: NodeId(random), name: name.to_owned(), cluster: None, format: FORMAT }
@@ -200,7 +201,7 @@ impl Meta {
                 format!("{stored:08x}"),
             );
         }
-        // The CRC holds, so the bytes are as some version of this program wrote them.
+        // The CRC matches, so the bytes are as some version of this program wrote them.
         let format = u32_at(bytes, 8);
         if FORMAT < format {
             return Err(StorageError::NewerFormat {
@@ -232,7 +233,8 @@ impl Meta {
     }
 }
 
-/// Whether the files of a directory are encrypted. `disk` must not decrypt them.
+/// Whether the files of a directory are encrypted. Pass the underlying disk: an `EncryptedDisk`
+/// hides the file KEY that this looks for.
 pub fn is_encrypted(disk: &dyn Disk) -> Result<bool, StorageError> {
     exists(disk, KEY)
 }
@@ -268,8 +270,9 @@ fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
     Err(StorageError::io(disk.describe(META), "write", error))
 }
 
-/// META is the first file of a directory, so it was lost if there is a log or a snapshot without
-/// it. With a new identity the node could vote a second time in a term.
+/// Fails if a directory without META contains a log or a snapshot. META is created before those
+/// files, so it must have been lost. With a new identity the node could vote a second time in a
+/// term.
 fn refuse_orphans(disk: &dyn Disk) -> Result<(), StorageError> {
     let Some(path) = find_log_or_snapshot(disk)? else { return Ok(()) };
     let found = format!("none, though there is {}", disk.describe(&path));

@@ -54,14 +54,16 @@ use crate::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
 #[derive(Clone, Debug)]
 pub struct StorageOptions {
     /// The size of the first segment in bytes, a multiple of 4096 and at least 16 KiB. Default 4
-    /// MiB. Smaller: the first segments fill up sooner. Larger: a fresh directory takes more space.
+    /// MiB. With a smaller value the first segments fill up sooner. With a larger value a fresh
+    /// directory takes more space.
     pub segment_bytes_first: u64,
     /// Each segment is twice as large as the one before, up to this size in bytes. Only a single
-    /// batch that needs more gets a larger one. Default 64 MiB. Smaller: more files. Larger: old
-    /// log is removed in larger steps, and starts take longer.
+    /// batch that needs more gets a larger segment. Default 64 MiB. A smaller value means more
+    /// files. With a larger value old entries are removed in larger steps, and startup takes
+    /// longer.
     pub segment_bytes_max: u64,
-    /// Random bits, different at each start. They distinguish the bytes of one log file from those
-    /// of any other.
+    /// Random bits, different at each start. They seed the checksum salts, so that bytes from one
+    /// log file are never valid in another.
     pub seed: u64,
 }
 
@@ -80,10 +82,11 @@ pub struct Storage {
 pub struct Written {
     /// The last of these writes.
     pub last: WriteId,
-    /// Received snapshots that did not match their meta. The core must learn this before it learns
-    /// that `last` is synced.
+    /// Received snapshots that did not match their `SnapshotMeta`. The core must learn this before
+    /// it learns that `last` is synced.
     pub install_failed: Vec<LogPosition>,
-    /// Received snapshots for which the disk has no room. The core must learn this first, too.
+    /// Received snapshots for which the disk has no room. The core must also learn this before it
+    /// learns that `last` is synced.
     pub no_space: Vec<LogPosition>,
     /// How long the disk took to sync; zero when there was nothing to sync.
     pub sync_took: Duration,
@@ -91,12 +94,12 @@ pub struct Written {
     pub bytes: u64,
 }
 
-/// How much log there is.
+/// The size of the log on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageStats {
     /// Log files in use.
     pub segments: usize,
-    /// The size of these files in bytes, and of the next one, if it exists already.
+    /// The total size of these files in bytes, plus the preallocated next file if it exists.
     pub wal_bytes: u64,
 }
 
@@ -119,8 +122,8 @@ impl Storage {
     /// its first term and vote, and its first entries (none for a node that joins). Replaces
     /// everything that an earlier attempt has left.
     ///
-    /// `meta` already contains the cluster id. It must be stored only after this, because from then
-    /// on each start expects a log.
+    /// `meta` already contains the cluster id. Store `meta` only after this call, because once it
+    /// is stored each start expects a log.
     ///
     /// # Panics
     ///
@@ -144,9 +147,9 @@ impl Storage {
         create_log(disk, meta, options, &records, &[])
     }
 
-    /// Like [`Storage::create`], for a node whose whole state is in this snapshot. Its file is
-    /// already in the directory. The log is empty, and its first entry will be the one after the
-    /// snapshot.
+    /// Like [`Storage::create`], for a node whose whole state is in this snapshot. The snapshot's
+    /// file is already in the directory. The log is empty, and its first entry will be the one
+    /// after the snapshot.
     pub fn create_after_snapshot(
         disk: Arc<dyn Disk>,
         meta: &Meta,
@@ -204,8 +207,8 @@ impl Storage {
 
         let snapshot = recovered.snapshot.as_ref();
         let newest = snapshot.map_or(LogPosition::ORIGIN, |meta| meta.position);
-        // The log may still contain the mark of a snapshot that was damaged and then removed. It
-        // must not count as one of the two that are kept.
+        // The log may still contain the mark of a snapshot that was damaged and then removed. That
+        // snapshot must not count as one of the two that are kept.
         let files = snapshots.list()?;
         state
             .marked_snapshots
@@ -218,8 +221,8 @@ impl Storage {
     /// Makes these writes durable, all in one batch with one sync. They must come in the order of
     /// their ids, each once.
     ///
-    /// [`StorageError::NoSpace`]: nothing was written to the log, and the same writes (and more)
-    /// may be passed in again later. After any other error nothing is accepted any more.
+    /// After [`StorageError::NoSpace`], nothing was written to the log, and the same writes (and
+    /// more) may be passed in again later. After any other error nothing is accepted any more.
     ///
     /// # Panics
     ///
@@ -230,14 +233,15 @@ impl Storage {
     }
 
     /// To be called when no write has come for a while: writes an empty batch, which proves that
-    /// the last real one was synced. Otherwise the next start has to rewrite the last segment.
+    /// the batch before it was synced. Without this proof the next start has to rewrite the last
+    /// segment.
     pub fn seal_last_batch(&mut self) -> Result<(), StorageError> {
         self.unless_poisoned(|storage| storage.wal.prove(storage.state.positions.last()))
     }
 
-    /// The job to create the next segment, if there is neither a segment nor a job yet. Run it on
-    /// another thread, then pass the result to [`Storage::adopt`]. If a job fails or is dropped,
-    /// another one is handed out.
+    /// The job to create the next segment, unless that segment or a job for it exists already. Run
+    /// it on another thread, then pass the result to [`Storage::adopt`]. If a job fails or is
+    /// dropped, another one is handed out.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
         if self.poisoned { None } else { self.wal.segment_job() }
     }
@@ -265,7 +269,7 @@ impl Storage {
         &self.snapshots
     }
 
-    /// How much log there is, for display and metrics.
+    /// The size of the log on disk, for display and metrics.
     pub fn stats(&self) -> StorageStats {
         self.wal.stats()
     }
@@ -325,8 +329,8 @@ impl Storage {
 
     /// Completes the snapshot files of a write, before the marks that name them are written. Adds
     /// snapshots that cannot be installed to `refused`. A snapshot that does not fit on the disk
-    /// goes to `no_space` and is no error: the records of the log, such as votes, are small and
-    /// must not wait for it.
+    /// is added to `no_space` and is not an error: the records of the log, such as votes, are small
+    /// and must not wait for it.
     fn carry_out_snapshots(
         &self,
         write: &Write,
@@ -360,7 +364,7 @@ impl Storage {
                     }
                     Ok(_) => {}
                 },
-                // Its file exists already.
+                // The file of the node's own snapshot exists already.
                 SnapshotWrite::Mark(_) => {}
             }
         }
@@ -404,8 +408,8 @@ impl Storage {
         }
     }
 
-    /// Finds the files that recovery no longer needs. The two newest snapshots are kept, and the
-    /// log from the older one on.
+    /// Finds the files that recovery no longer needs. The two newest snapshots are kept, as is the
+    /// log after the older of the two.
     fn prune(&mut self) {
         let marked = &mut self.state.marked_snapshots;
         if marked.len() < SNAPSHOTS_KEPT {

@@ -20,10 +20,10 @@ pub(super) enum LogRecord {
     Entry(Entry),
     /// The log was truncated, and now ends with this entry.
     Truncate(LogPosition),
-    /// This snapshot is durable, with its final name.
+    /// A snapshot *mark*: it records that this snapshot's file is durable and has its final name.
     Mark {
         meta: SnapshotMeta,
-        /// Whether the log before it is dropped, so that a new log begins after it.
+        /// Whether the existing log is dropped, so that a new log begins after the snapshot.
         restarts_log: bool,
     },
     /// This segment ends here.
@@ -159,7 +159,7 @@ fn decode_state(last: LogPosition, payload: &[u8]) -> Result<LogRecord, Malforme
 }
 
 impl LogState {
-    /// The first record of the next segment.
+    /// The state record with which the next segment begins.
     pub fn state_record(&self) -> LogRecord {
         let newest = self.marked_snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         LogRecord::State {
@@ -179,7 +179,7 @@ impl LogState {
                     let expected = format!("a term of at least {}", old.term);
                     return Err(Mismatch::new(0, expected, new.term.to_string()));
                 }
-                // Thesis 3.4: within a term a vote is given once.
+                // Raft thesis 3.4: a node votes at most once per term.
                 if new.term == old.term && old.vote.is_some() && new.vote != old.vote {
                     let expected = format!("the same vote in term {} as before", old.term);
                     return Err(Mismatch::new(0, expected, "another one"));
@@ -213,7 +213,7 @@ impl LogState {
         Ok(())
     }
 
-    /// The state at the beginning of the oldest segment. `None` if this is no state record.
+    /// The state at the beginning of the oldest segment. `None` if `record` is not a state record.
     pub fn from_state_record(record: &LogRecord) -> Option<LogState> {
         let LogRecord::State { last, hard_state, marked_snapshots } = record else { return None };
         let positions = LogPositions::starting_after(*last);
@@ -268,8 +268,8 @@ impl LogPositions {
         Some(LogPosition::new(index, first.term))
     }
 
-    /// Whether the log is known to have a different entry, or none, at this index. Below its start
-    /// nothing is known.
+    /// Whether the log is known to have a different entry, or none, at this index. Returns `false`
+    /// for an index before the start of the log, where nothing is known.
     pub fn contradicts(&self, position: LogPosition) -> bool {
         self.start.index <= position.index && self.at(position.index) != Some(position)
     }
@@ -373,7 +373,7 @@ mod tests {
                 assert_eq!(cut.at(Index(index)), whole.at(Index(index)), "start {start}");
             }
             assert_eq!(cut.last(), whole.last());
-            cut.append(at(6, 7)).expect("the log goes on");
+            cut.append(at(6, 7)).expect("entry 6 follows the last entry");
             assert_eq!(cut.last(), at(6, 7));
         }
     }

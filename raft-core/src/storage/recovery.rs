@@ -5,7 +5,7 @@
 //! Since every file is all zero at first, a sector that never reached the disk is zero. Anything
 //! else that is wrong is damage, and damage is never trimmed.
 //!
-//! [`examine`] only reads. What has to be written afterwards is written by `wal`.
+//! [`examine`] only reads. `Wal::open` (`wal.rs`) makes the necessary repairs afterwards.
 
 use super::disk::Disk;
 use super::error::StorageError;
@@ -25,13 +25,13 @@ pub(super) struct ExaminedLog {
     pub segments: Vec<SegmentInfo>,
     /// A segment after the tail that was created and never written to.
     pub unused: Option<SegmentHeader>,
-    /// The state after all records. It includes every mark in the log, also those of snapshots that
-    /// were removed since.
+    /// The state after all records. It includes every snapshot mark (a record that names a durable
+    /// snapshot), even if the snapshot has since been removed.
     pub state: LogState,
     /// The entries above `state.positions.start()`.
     pub entries: Vec<Entry>,
     pub last_batch: BatchHeader,
-    /// What has to be done to make the last accepted batch durable beyond doubt.
+    /// How the last accepted batch must be rewritten so that it is certainly durable.
     pub unproven: UnprovenBatch,
     /// The segment to which the next batch is written.
     pub tail: TailSegment,
@@ -42,7 +42,8 @@ pub(super) struct ExaminedLog {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentInfo {
     pub header: SegmentHeader,
-    /// The last entry before this segment. Its first record, the state record, names it.
+    /// The last entry before this segment. The segment's first record, the state record, stores
+    /// this position.
     pub carried: LogPosition,
     /// The highest index of an entry in this segment; 0 when it has none.
     pub highest: Index,
@@ -89,7 +90,7 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
     let mut rest = sequences.iter().copied();
     let tail = loop {
         let Some(sequence) = rest.next() else {
-            let last = sequences.last().expect("there is a first one");
+            let last = sequences.last().expect("there is at least one segment");
             let (file, at) = (segment_path(*last), replay.last_offset);
             let file = disk.describe(&file);
             let (expected, found) = (segment_path(last + 1), "no such file");
@@ -124,8 +125,9 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
     })
 }
 
-/// Chooses the snapshot to start from: the newest marked one that can be read and from which the
-/// log continues. `None` when there is none, but the log is complete from entry 1 on.
+/// Chooses the snapshot to start from: the newest one that has a mark in the log, that can be read,
+/// and from which the log continues. Returns `None` if there is no such snapshot but the log is
+/// complete from entry 1 on.
 ///
 /// `verify` checks a snapshot; `folder` is named in the error if the log itself is too short.
 pub(super) fn choose_snapshot(
@@ -157,7 +159,8 @@ pub(super) fn choose_snapshot(
                 return Ok(Some(mark.clone()));
             }
             Err(damage) if damage.is_damage() => first_damage = first_damage.or(Some(damage)),
-            // A failing disk, a foreign file or a newer format is no reason to use an older one.
+            // A failing disk, a foreign file or a newer format is no reason to use an older
+            // snapshot.
             Err(error) => return Err(error),
         }
     }
@@ -253,7 +256,8 @@ impl Replay {
         Ok(false)
     }
 
-    /// Classifies what is at `offset`.
+    /// Classifies the bytes at `offset`: a valid batch, the end of the log, a torn batch, or damage
+    /// (`Err`).
     fn next_batch<'a>(
         &self,
         checksum: &SegmentChecksum,
@@ -345,7 +349,8 @@ impl Replay {
             self.entries.push(entry);
             return Ok(());
         }
-        // After a truncation, or when a new log begins, only these entries are left.
+        // After a truncation, or when a new log begins, drop the entries that are no longer in the
+        // log.
         let left = state.positions.last().index.0 - state.positions.start().index.0;
         self.entries.truncate(left as usize);
         Ok(())

@@ -17,8 +17,8 @@ pub struct Removal {
     /// Paths of log files, oldest first.
     pub(super) segments: Vec<String>,
     pub(super) snapshots: SnapshotStore,
-    /// The snapshots that are needed, oldest first; never empty. Newer ones are not removed either:
-    /// their marks may not be in the log yet.
+    /// The snapshots that are needed, oldest first; never empty. Snapshots newer than these are not
+    /// removed either: the log records that name them may not be written yet.
     pub(super) kept: Vec<LogPosition>,
 }
 
@@ -30,7 +30,7 @@ pub struct FileRemover {
 }
 
 impl FileRemover {
-    /// Removes the files, durably. May take long.
+    /// Removes the files, durably. May take a long time.
     pub fn run(&mut self, job: Removal) -> Result<(), StorageError> {
         let mut job = match self.unfinished.take() {
             Some(earlier) => earlier.joined_with(job),
@@ -61,7 +61,7 @@ impl Removal {
         Ok(())
     }
 
-    /// One job that does the work of both.
+    /// Merges this job and a `later` job into one.
     pub(super) fn joined_with(mut self, later: Removal) -> Removal {
         self.segments.extend(later.segments);
         Removal { segments: self.segments, ..later }

@@ -1,4 +1,5 @@
-//! Segment files: their names, how they are created, and how they are read.
+//! Segments, the files of the write-ahead log: their names, how they are created, and how they are
+//! read.
 //!
 //! A segment is filled with zeroes and synced under a temporary name before it is used. So a sector
 //! that was never written can be recognized, and later syncs do not have to make a new length
@@ -15,17 +16,19 @@ use super::snapshot::FileOwner;
 /// The folder of the segments.
 pub const WAL_DIR: &str = "wal";
 
-/// The job to create a segment. It may run on any thread, and may take long.
+/// The job to create a segment. It may run on any thread, and may take a long time.
 pub struct SegmentJob {
     pub(super) disk: Arc<dyn Disk>,
     /// A temporary name that no other file uses.
     pub(super) path: String,
     pub(super) header: SegmentHeader,
-    /// While this exists, in the job or in the segment, the log requests no other segment.
+    /// While this guard is alive, the log hands out no other job. The guard moves from the job into
+    /// the `NewSegment` that the job creates.
     pub(super) pending_guard: Arc<()>,
 }
 
-/// A segment that is ready for use. One that was created ahead still has a temporary name.
+/// A segment that is ready for use. A segment that a `SegmentJob` created in advance still has a
+/// temporary name.
 pub struct NewSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) path: String,
@@ -76,7 +79,7 @@ pub(super) fn write_segment(
         Ok(file)
     };
     fill().map_err(|error| {
-        // If the file cannot be removed either, the next start does it.
+        // If the file cannot be removed either, the next start removes it.
         let _ = disk.remove(path);
         disk.failed("create", path)(error)
     })
@@ -127,7 +130,7 @@ pub(super) fn segment_path(sequence: u64) -> String {
     format!("{WAL_DIR}/{sequence:010}.log")
 }
 
-/// The sequence in a segment's name; `None` for any other name.
+/// The sequence number in a segment's name; `None` for any other name.
 pub(super) fn sequence_of(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
     let sequence = digits.parse().ok()?;

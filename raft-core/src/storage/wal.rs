@@ -1,9 +1,10 @@
-//! Writes the write-ahead log: batch after batch, with one sync each, and segment after segment.
+//! Writes the write-ahead log: batch after batch, with one sync each, into a sequence of files
+//! called *segments*.
 //!
 //! Recovery relies on two rules, which are enforced here: a batch is written only after the sync of
-//! the previous one has returned, and acknowledged bytes are never overwritten. This file does not
-//! interpret records. After any failure other than a full disk it must not be used again; its owner
-//! makes sure of that.
+//! the previous one has returned, and acknowledged bytes are never overwritten. So each batch
+//! *proves* that the previous batch was synced. This file does not interpret records. After any
+//! failure other than a full disk a `Wal` must not be used again; `Storage` makes sure of that.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -91,7 +92,8 @@ impl SegmentFactory {
         self.disk.open(&path).map_err(self.disk.failed("open", &path))
     }
 
-    /// An error after which it is unknown what is durable, even if the disk is only full.
+    /// Builds the error for a failure after which it is unknown what is durable. Even a full disk
+    /// is reported as `Io`, because `NoSpace` would allow a retry.
     fn failure(&self, path: &str, op: &'static str, error: io::Error) -> StorageError {
         StorageError::Io { file: self.disk.describe(path), op, source: Arc::new(error) }
     }
@@ -213,8 +215,8 @@ impl Wal {
         Ok((self.last_batch.extent(), sync_took))
     }
 
-    /// Writes an empty batch, unless the last one is known to be synced. `last` is the last entry
-    /// of the log.
+    /// Writes an empty batch, unless the last batch is already known to be synced. `last` is the
+    /// last entry of the log.
     pub fn prove(&mut self, last: LogPosition) -> Result<(), StorageError> {
         if self.proven {
             return Ok(());
@@ -229,14 +231,14 @@ impl Wal {
     /// Forgets the segments that contain no entry above `position`. Returns their paths, oldest
     /// first: they must be removed in this order.
     pub fn forget_below(&mut self, position: LogPosition) -> Vec<String> {
-        // The last one is still being written.
+        // The last segment is still being written.
         let older = &self.segments[..self.segments.len() - 1];
         let unneeded = older.iter().take_while(|info| info.highest <= position.index).count();
         let unneeded = self.segments.drain(..unneeded);
         unneeded.map(|info| segment_path(info.header.sequence)).collect()
     }
 
-    /// The job to create the next segment, if there is neither a segment nor a job yet.
+    /// The job to create the next segment, unless that segment or a job for it exists already.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
         if self.next_segment.is_some() || self.running_job.upgrade().is_some() {
             return None;
@@ -249,8 +251,8 @@ impl Wal {
         Some(SegmentJob { disk: self.factory.disk.clone(), path, header, pending_guard })
     }
 
-    /// Takes a new segment. If the log could not wait for it and has created its own, the file is
-    /// removed.
+    /// Takes the segment that a job has created. If the log could not wait for the job and has
+    /// created the segment itself, the job's file is removed.
     pub fn adopt(&mut self, made: NewSegment) {
         let next = self.current().sequence + 1;
         if self.next_segment.is_none() && made.header.sequence == next {
@@ -294,7 +296,7 @@ impl Wal {
         if next.is_temporary()
             && let Err(error) = self.factory.rename_segment(&next.path, next.header.sequence)
         {
-            // If the disk is only full, the segment is still needed.
+            // Keep the segment: if the disk was merely full, the caller will try again.
             self.next_segment = Some(next);
             return Err(error);
         }
@@ -302,7 +304,7 @@ impl Wal {
         self.file = next.file;
         self.checksum = SegmentChecksum::new(next.header.salt);
         self.offset = PAGE as u64;
-        // The close record contains no data that could be lost.
+        // The close record needs no proof: it contains no data that could be lost.
         self.proven = true;
         self.segments.push(SegmentInfo { header: next.header, carried, highest: Index::ZERO });
         Ok(())
@@ -333,7 +335,7 @@ impl Wal {
         self.factory.header(sequence + 1, up_to_page(doubled))
     }
 
-    /// Returns how long the sync took.
+    /// Writes and syncs one batch. Returns how long the sync took.
     fn write_batch(&mut self, records: &[Record<Bytes>]) -> Result<Duration, StorageError> {
         let sequence = self.last_batch.next_sequence();
         let previous = self.last_batch.crc;
@@ -370,8 +372,8 @@ fn segment_length_for(batch_length: u64) -> u64 {
     PAGE as u64 + up_to_page(batch_length) + PAGE as u64
 }
 
-/// Encodes the accepted batches of the tail again, for a new file of the same size: with a new
-/// salt, and followed by an empty batch that proves them.
+/// Encodes the valid batches of the tail (the last used segment) again, for a new file of the same
+/// size: with a new salt, and followed by an empty batch that proves them.
 fn encode_again(
     factory: &mut SegmentFactory,
     tail: &TailSegment,
@@ -384,8 +386,8 @@ fn encode_again(
     for (offset, batch) in &tail.batches {
         let records = read_records(&checksum, &tail.bytes, *offset, batch)
             .expect("the same bytes were read a moment ago");
-        // The first batch still refers to the last one of the previous segment, the others to new
-        // checksums.
+        // Each batch stores the checksum of the previous batch. The first keeps its old value,
+        // which refers to the previous segment; the others get the new checksums.
         let previous = encoder.last.map_or(batch.previous, |last| last.crc);
         encoder.add_batch(batch.sequence, previous, &records);
     }
@@ -417,7 +419,7 @@ impl BatchEncoder {
         self.last = Some(header);
     }
 
-    /// Adds an empty batch, which proves the last one.
+    /// Adds an empty batch, which proves that the previous batch was synced.
     fn add_proof(&mut self) {
         let last = self.last.expect("there is a batch to prove");
         self.add_batch::<&[u8]>(last.next_sequence(), last.crc, &[]);

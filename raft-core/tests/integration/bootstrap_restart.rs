@@ -80,7 +80,8 @@ fn a_node_with_another_address_is_reported() {
     assert_eq!(check_restart(&me(), &[], &[], &without_us), RestartCheck::default());
 }
 
-/// A node that was tried out alone, and is then started with `--join`, has data already.
+/// A node that first ran alone and is then started with `--join` already has data, so it warns that
+/// it cannot join another cluster.
 #[test]
 fn a_node_with_data_says_that_it_cannot_join_another_cluster() {
     let members = members(&[(1, "localhost:8001")]);

@@ -21,8 +21,9 @@ struct Machine {
     formed: Option<Formation>,
 }
 
-/// A hello request or its answer, in transit. `restarts` is how often the requester had restarted
-/// when it sent the request, because a restarted process gets no answers to earlier requests.
+/// A hello request (`GET /raft/hello`) or its answer, in transit. `ask` is the request id.
+/// `restarts` is how often the requester had restarted when it sent the request, because a
+/// restarted process gets no answers to earlier requests.
 enum Flight {
     Request { requester: usize, restarts: u32, ask: u64, address: String },
     Answer { requester: usize, restarts: u32, ask: u64, hello: Hello },
@@ -47,7 +48,7 @@ struct World {
 }
 
 fn spec(address: &str) -> PeerSpec {
-    address.parse().expect("it is host:port")
+    address.parse().expect("the address is host:port")
 }
 
 fn identity(id: u64, at: usize) -> Identity {
@@ -189,10 +190,10 @@ impl World {
         }
     }
 
-    /// The cluster of the machine `member` adds the node of another machine.
+    /// Adds the node of machine `added` to the membership stored on machine `member`.
     fn add_to_cluster(&mut self, member: usize, added: usize) {
         let identity = self.machines[added].identity.clone();
-        let formation = self.machines[member].formed.as_mut().expect("it belongs to a cluster");
+        let formation = self.machines[member].formed.as_mut().expect("`member` has a cluster");
         let members = identities(&formation.membership).into_iter().chain([identity]);
         formation.membership = formation_of(&members.collect::<Vec<_>>()).membership;
     }
@@ -223,7 +224,7 @@ fn three_new_nodes_form_the_cluster_that_their_identities_determine() {
     assert_eq!(formation_of(&reversed), expected, "the order of the set must not matter");
 }
 
-/// The cluster id of a set must never change.
+/// The cluster id that is computed from a given set of nodes must never change.
 #[test]
 fn the_cluster_id_of_a_set_is_golden() {
     let set = [identity(1, 1), identity(2, 2), identity(3, 3)];
@@ -277,19 +278,19 @@ fn a_node_that_crashed_early_adopts_the_cluster_of_the_others() {
     assert_eq!(world.live_clusters().len(), 1);
 }
 
-/// pitfall 15: a node with a wiped disk is a new node. It asks its old cluster to add it, and joins
-/// only when it has been added.
+/// Pitfall 15 of `docs/raft.md`: a node with a wiped disk is a new node. It asks its old cluster to
+/// add it, and joins only when it has been added.
 #[test]
 fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     let mut world = World::three();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("it has formed");
+    let cluster = *world.live_clusters().first().expect("a cluster has formed");
     world.wipe(2);
     world.settle();
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
     let now = world.now;
     world.machines[2].bootstrap.not_admitted(now, "another change is under way".to_owned());
-    assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8002"), "asks another one");
+    assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8002"), "asks node2 next");
     let why = world.why(2).to_owned();
     for part in [&cluster.to_string(), "another change is under way"] {
         assert!(why.contains(part), "{why}");
@@ -314,7 +315,7 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
 fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     let mut world = World::three();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("it has formed");
+    let cluster = *world.live_clusters().first().expect("a cluster has formed");
     let listen = Duration::from_secs(2);
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         world.wipe(at);
@@ -334,7 +335,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
         !matches!(world.machines[at].bootstrap.decision(), BootstrapDecision::Wait(_))
     };
     ask_for(&mut world, 15);
-    assert!(!decides(&world, 1) && !decides(&world, 2), "they still listen");
+    assert!(!decides(&world, 1) && !decides(&world, 2), "both are in their initial wait");
     let now = world.now;
     world.machines[1].bootstrap.called_by(now, spec("host:8001"));
     ask_for(&mut world, 50);
@@ -343,7 +344,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     (1..3).for_each(|at| world.persist(at));
     assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
 
-    // Without the call they would have formed one.
+    // Without the contact from the surviving member, the two would have formed a cluster.
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
         world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], listen, "0", now);
@@ -352,13 +353,13 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     assert!(decides(&world, 1) && decides(&world, 2));
 }
 
-/// A power failure has damaged two of three members. Each starts as a new node and names both others in
-/// `--peers`, and the third one does not run.
+/// A power failure has damaged two of three members. Each starts as a new node and names both
+/// others in `--peers`. The third member is not running.
 #[test]
 fn damaged_members_never_form_a_second_cluster() {
     let mut world = World::three();
     world.settle();
-    let cluster = *world.live_clusters().first().expect("it has formed");
+    let cluster = *world.live_clusters().first().expect("a cluster has formed");
     for (at, peers) in [(1, ["host:8001", "host:8003"]), (2, ["host:8001", "host:8002"])] {
         world.wipe(at);
         let (me, now) = (world.machines[at].identity.clone(), world.now);
@@ -414,7 +415,7 @@ fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
         world.persist(0);
         world.persist(1);
     }
-    let cluster = *world.live_clusters().first().expect("the first two have formed it");
+    let cluster = *world.live_clusters().first().expect("two nodes formed a cluster");
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
 
     world.restart(2);
@@ -489,7 +490,8 @@ fn no_cluster_forms_with_a_node_of_another_protocol() {
     assert!(matches!(bootstrap.decision(), BootstrapDecision::Wait(why) if why.contains("9.0.0")));
 }
 
-/// An answer counts only if its request was sent after the set was complete, and has not timed out.
+/// An answer counts only if its request was sent after the set of founding nodes was complete, and
+/// the request has not timed out.
 #[test]
 fn only_answers_to_current_requests_count() {
     let (me, other) = (identity(1, 1), identity(2, 2));
@@ -511,7 +513,7 @@ fn only_answers_to_current_requests_count() {
         matches!(bootstrap.decision(), BootstrapDecision::Wait(_)),
         "the request has timed out"
     );
-    let third = third.into_iter().next().expect("it asks again");
+    let third = third.into_iter().next().expect("the node sends a new request");
     bootstrap.handle_answer(late, third.id, Ok(confirming));
     assert!(matches!(bootstrap.decision(), BootstrapDecision::Form(f) if f.cluster == digest));
 }
@@ -572,8 +574,8 @@ enum Event {
     Wake(usize),
     /// Delivers a random request or answer, so that they can overtake each other.
     Deliver(prop::sample::Index),
-    /// Like `Deliver`, but not for requests of this machine. These are slow, so that the others can
-    /// decide first.
+    /// Like `Deliver`, but not for requests of this machine. Its requests are slow, so that the
+    /// other machines can decide first.
     DeliverOther(usize, prop::sample::Index),
     Lose(prop::sample::Index),
     AdvanceTime(u64),
@@ -661,7 +663,8 @@ proptest! {
     }
 }
 
-/// All nodes were started with `--join`, and would wait for ever.
+/// If all nodes were started with `--join`, they would wait forever, so they report that one must
+/// be started without it.
 #[test]
 fn a_node_that_joins_says_that_there_is_no_cluster() {
     let identity = |id: u64| Identity {
@@ -699,6 +702,6 @@ fn a_wrong_name_in_join_is_reported_as_such() {
     let hello = Hello { state: NodeState::Formed { cluster }, ..fresh };
     let request = bootstrap.wake(Time(0)).remove(0).id;
     bootstrap.handle_answer(Time(0), request, Ok(hello));
-    let BootstrapDecision::Wait(why) = bootstrap.decision() else { panic!("it has a wrong name") };
+    let BootstrapDecision::Wait(why) = bootstrap.decision() else { panic!("the node must wait") };
     assert!(why.starts_with("--join gives the node at n2:1 the name node3"), "{why}");
 }

@@ -1,7 +1,8 @@
-//! The encoded bytes of every kind of message and payload. A change breaks running clusters.
+//! Pins the encoded bytes of every kind of message and payload. Changing the encoding would break
+//! running clusters.
 //!
-//! `UPDATE=1 cargo test -p raft-core --test integration codec_golden` replaces the file with the expected
-//! bytes; review it with `git diff`.
+//! `UPDATE=1 cargo test -p raft-core --test integration codec_golden` rewrites the expected bytes
+//! in `tests/data/codec.txt`; review the change with `git diff`.
 
 use std::fmt::Write;
 use std::fs;
@@ -135,7 +136,8 @@ fn encoding_and_decoding_a_payload_does_not_copy_the_command() {
     assert_eq!(back.as_ptr(), command.as_ptr());
 }
 
-/// A slice of the read buffer would keep the whole buffer in memory as long as the entry exists.
+/// A decoded command is copied out of the read buffer. A slice would keep the whole buffer in
+/// memory for as long as the entry exists.
 #[test]
 fn a_received_command_has_its_own_buffer() {
     // Long enough that `Bytes::is_unique` works.

@@ -1,5 +1,7 @@
-//! Properties of the codec: messages are decoded unchanged from any pieces of a stream, changed
+//! Properties of the codec: messages are decoded unchanged however the stream is split, changed
 //! bytes are detected, invalid messages are refused with a reason, and nothing panics.
+//!
+//! The "head" of a frame is the bincode-encoded message. The raw payloads follow the head.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -149,7 +151,7 @@ fn frame_of(head: &[u8], payloads: &[u8]) -> BytesMut {
     BytesMut::from(&[&len.to_le_bytes()[..], &crc.to_le_bytes(), &rest].concat()[..])
 }
 
-fn head_of(frame: &[u8]) -> usize {
+fn head_len(frame: &[u8]) -> usize {
     u32::from_le_bytes(frame[8..12].try_into().unwrap()) as usize
 }
 
@@ -196,15 +198,15 @@ proptest! {
         }
     }
 
-    /// A faulty peer may send a wrong head with a correct CRC. It is decoded as a valid message or
-    /// refused.
+    /// A faulty peer may send a wrong head with a correct CRC. The decoder must either return a
+    /// valid message or refuse the frame.
     #[test]
     fn a_changed_head_is_valid_or_refused(
         (cluster, message) in message(),
         changes in vec((any::<usize>(), any::<u8>()), 1..4),
     ) {
         let whole = frame(cluster, &message);
-        let (head, payloads) = whole[12..].split_at(head_of(&whole));
+        let (head, payloads) = whole[12..].split_at(head_len(&whole));
         let mut head = head.to_vec();
         for (at, byte) in changes {
             let at = at % head.len();
@@ -242,8 +244,9 @@ proptest! {
     }
 }
 
-/// Nodes may have different limits while a setting is changed on one after the other. A follower
-/// that refused a large entry of the leader could never continue.
+/// The decoder accepts the largest entry that any valid config allows. Limits can differ between
+/// nodes during a rolling config change, and a follower that refused a large entry from the leader
+/// would be stuck forever.
 #[test]
 fn the_largest_entry_of_any_settings_is_accepted() {
     let config = Config { entry_bytes_max: 1 << 30, ..Config::new(NodeId(1)) };
@@ -252,7 +255,7 @@ fn the_largest_entry_of_any_settings_is_accepted() {
     assert_eq!(
         decode(&BytesMut::from(&announced.to_le_bytes()[..])),
         Ok(None),
-        "it waits for more"
+        "the decoder must wait for more bytes"
     );
     assert!(decode(&BytesMut::from(&[0xff; 4][..])).is_err(), "no frame is that large");
     let config = Config { chunk_bytes: 2 << 30, ..Config::new(NodeId(1)) };
@@ -283,7 +286,7 @@ fn assert_valid(message: &Message) {
 }
 
 fn refusal(frame: &BytesMut) -> String {
-    decode(frame).expect_err("it is refused")
+    decode(frame).expect_err("the frame is refused")
 }
 
 fn from_1_to_2(body: Body) -> Message {
@@ -351,7 +354,7 @@ fn inconsistent_frames_are_refused_with_a_reason() {
     let entries = vec![Entry { position: at(1, 1), payload: Payload::Command("abc".into()) }];
     let body = Body::Append { prev: LogPosition::ORIGIN, entries, commit: Index(0) };
     let whole = frame(ClusterId(1), &from_1_to_2(body));
-    let (head, payloads) = whole[12..].split_at(head_of(&whole));
+    let (head, payloads) = whole[12..].split_at(head_len(&whole));
     assert_eq!(payloads, b"abc");
     assert_eq!(frame_of(head, payloads), whole, "`frame_of` must make the same frame");
 
@@ -360,7 +363,7 @@ fn inconsistent_frames_are_refused_with_a_reason() {
     assert!(refusal(&frame_of(&[head, b"x"].concat(), payloads)).contains("1 bytes after it"));
     assert!(refusal(&frame_of(&head[..head.len() - 1], b"")).contains("cannot be read"));
 
-    // The decoder must not allocate memory for a list only because of its stated length.
+    // The decoder must not trust the stated length of a list when it allocates memory.
     let at_count = head.len() - 13 - 8;
     let mut long = head.to_vec();
     long[at_count..at_count + 8].copy_from_slice(&u64::MAX.to_le_bytes());

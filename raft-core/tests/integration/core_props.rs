@@ -1,11 +1,12 @@
 //! Random schedules for the simulated cluster: messages are reordered, repeated and lost, disks
-//! sync late and partly, nodes join and leave, and there are crashes, restarts, cut links, transfers
-//! and snapshots. All invariants must hold after every step. When the failures end, the members must
-//! elect a leader and get the same state.
+//! sync late and partly, nodes join and leave, and there are crashes, restarts, cut links,
+//! leadership transfers and snapshots. All invariants must hold after every step. When the failures
+//! end, the members must elect a leader and reach the same state.
 //!
-//! A schedule is a list of story commands. If it fails, the test removes the lines that are not
-//! needed for the failure and prints the rest. `SEEDS=5000` runs more seeds, `FROM=7 SEEDS=1` only
-//! seed 7.
+//! A schedule is a list of commands in the script language of `support/script.rs`. If a schedule
+//! fails, the test removes the lines that are not needed for the failure and prints the rest. The
+//! environment variables `FROM` and `SEEDS` set the first seed and the number of seeds:
+//! `FROM=7 SEEDS=1` runs only seed 7.
 
 use std::panic::{self, AssertUnwindSafe};
 
@@ -182,8 +183,8 @@ fn shorten(lines: &[String], fault: &str) -> Vec<String> {
     story
 }
 
-/// Creates a random schedule. Runs it at the same time, because each line depends on the state of
-/// the cluster.
+/// Creates a random schedule. Each line is run as soon as it is chosen, because the next line
+/// depends on the state of the cluster.
 fn schedule(seed: u64) -> Vec<String> {
     let mut rng = Rng::new(seed);
     let mut story = Story::new();
@@ -229,7 +230,7 @@ fn first_lines(rng: &mut Rng) -> Vec<String> {
             lines.extend((1..=5).map(|id| format!("node {id} log=1,1 {joint}")));
         }
         _ => {
-            // Only two nodes have the newest membership, so it may be committed or removed.
+            // Only two nodes have the newest membership, so it may end up committed or truncated.
             let joint = "at 2 voters 1 2 4 outgoing 1 2 3";
             lines.extend([1, 2].map(|id| format!("node {id} log=1,1 {joint}")));
             lines.push("node 3".to_string());
@@ -249,10 +250,10 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
         return "drop nth=1".to_string();
     }
     match rng.below(100) {
-        0..45 if !cluster.wire.is_empty() => deliver(rng, cluster.wire.len(), "deliver"),
+        0..45 if !cluster.wire.is_empty() => message_command(rng, cluster.wire.len(), "deliver"),
         0..45 => format!("tick {}ms", 1 + rng.below(120)),
-        45..48 => deliver(rng, cluster.wire.len().max(1), "copy"),
-        48..51 => deliver(rng, cluster.wire.len().max(1), "drop"),
+        45..48 => message_command(rng, cluster.wire.len().max(1), "copy"),
+        48..51 => message_command(rng, cluster.wire.len().max(1), "drop"),
         51..66 => format!("sync {node}"),
         66..69 => format!("sync {node} one"),
         69..76 => format!("work {node}"),
@@ -287,13 +288,13 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
     }
 }
 
-/// True in `percent` of 100 cases.
+/// Returns true with a probability of `percent` percent.
 fn percent(rng: &mut Rng, percent: u64) -> bool {
     rng.below(100) < percent
 }
 
-/// A command for one message: usually the oldest, sometimes any other.
-fn deliver(rng: &mut Rng, in_transit: usize, command: &str) -> String {
+/// Returns a line that applies `command` to one message in transit, usually the oldest.
+fn message_command(rng: &mut Rng, in_transit: usize, command: &str) -> String {
     let nth = if percent(rng, 60) { 1 } else { 1 + rng.below(in_transit as u64) };
     format!("{command} nth={nth}")
 }

@@ -1,4 +1,4 @@
-//! Encrypted files: they behave like plain ones, no crash loses what was synced, nothing can be read
+//! Encrypted files: they behave like plain ones, no crash loses synced data, nothing can be read
 //! without the secret, and a wrong secret is refused.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ fn read(file: &dyn DiskFile) -> Vec<u8> {
 #[derive(Clone, Debug)]
 enum Action {
     Create(usize),
-    /// Goes on with a file that was opened again.
+    /// Reopens the file. Later actions use the new handle.
     Open(usize),
     Write {
         file: usize,
@@ -54,7 +54,8 @@ const NAMES: [&str; 3] = ["one", "wal/two", "wal/three"];
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
     let file = 0..NAMES.len();
-    // Often at the boundaries of sectors, and sometimes more than what is encrypted at once.
+    // Offsets and lengths are often sector-aligned. A few lengths are too large to be encrypted in
+    // one go.
     let offset = || prop_oneof![0..3000_u64, (0..6_u64).prop_map(|sector| sector * 512)];
     let length = || {
         let any = prop_oneof![0..40_usize, 0..3000_usize, (0..5_usize).prop_map(|it| it * 512)];
@@ -78,20 +79,21 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
 }
 
 /// A disk with at most one open file for each name.
-struct User {
+struct DiskWithFiles {
     disk: Arc<dyn Disk>,
     files: [Option<Box<dyn DiskFile>>; NAMES.len()],
 }
 
-impl User {
-    fn new(disk: Arc<dyn Disk>) -> User {
+impl DiskWithFiles {
+    fn new(disk: Arc<dyn Disk>) -> DiskWithFiles {
         disk.create_dir("wal").unwrap();
-        User { disk, files: Default::default() }
+        DiskWithFiles { disk, files: Default::default() }
     }
 
-    /// Returns everything that the action shows of the disk.
+    /// Performs the action. Returns the bytes that it read or left in the file, so that two disks
+    /// can be compared.
     fn act(&mut self, action: &Action) -> Result<Vec<u8>, std::io::ErrorKind> {
-        let User { disk, files } = self;
+        let DiskWithFiles { disk, files } = self;
         let shown =
             |file: &Option<Box<dyn DiskFile>>| file.as_ref().map_or(vec![], |it| read(&**it));
         let result = match *action {
@@ -115,7 +117,7 @@ impl User {
             }
             Action::Read { file, offset, length } => {
                 let mut bytes = vec![1; length];
-                // A read of nothing beyond the end may succeed or fail.
+                // Skip empty reads: beyond the end of the file, they may succeed or fail.
                 match &files[file] {
                     Some(open) if 0 < length => open.read_at(offset, &mut bytes).map(|()| bytes),
                     _ => Ok(vec![]),
@@ -145,15 +147,15 @@ proptest! {
     #[test]
     fn encrypted_files_behave_like_plain_ones(actions in actions()) {
         let stored = SimulatedDisk::default();
-        let mut encrypted = User::new(open(&stored).unwrap());
-        let mut plain = User::new(Arc::new(SimulatedDisk::default()));
+        let mut encrypted = DiskWithFiles::new(open(&stored).unwrap());
+        let mut plain = DiskWithFiles::new(Arc::new(SimulatedDisk::default()));
         for action in actions {
             prop_assert!(encrypted.act(&action) == plain.act(&action), "{:?}", action);
         }
         for dir in ["", "wal"] {
             prop_assert_eq!(encrypted.disk.list(dir).unwrap(), plain.disk.list(dir).unwrap());
         }
-        // Another process sees the same.
+        // A newly opened disk sees the same contents.
         let again = open(&stored).unwrap();
         for (name, file) in NAMES.iter().zip(&plain.files) {
             if let Some(file) = file {
@@ -162,8 +164,8 @@ proptest! {
         }
     }
 
-    /// Writes after and over synced bytes, then a crash: each sector has its old contents or its new
-    /// ones, and the file ends between its old and its new end.
+    /// Overwrites or extends a synced file, then crashes. Each sector must have its old or its new
+    /// contents, and the file length must lie between the old and the new length.
     #[test]
     fn a_crash_keeps_what_was_synced(
         synced in 0..1600_usize,
@@ -190,7 +192,7 @@ proptest! {
                 };
                 prop_assert!(sector == of(&old) || sector == of(&new), "{:?}", survivors);
             }
-            // What the crash has left beyond the end of the file does not come back.
+            // Bytes that the crash left beyond the end must not reappear when the file grows.
             left.write_at(4000, &[3]).unwrap();
             let grown = read(&*left);
             prop_assert!(grown[found.len()..4000].iter().all(|it| *it == 0), "{:?}", survivors);
@@ -223,7 +225,8 @@ fn nothing_can_be_read_without_the_secret() {
         let used = stored.chunks(512).filter(|sector| sector.iter().any(|it| *it != 0));
         sectors.extend(used.map(<[u8]>::to_vec));
     }
-    // Each file has a salt; the first two have the same length, and five sectors with the same text.
+    // Distinct sectors: 3 salts, 2 lengths ("one" and "two" are equally long), 5 data sectors each
+    // for "one" and "two" (the same text, encrypted differently), and 1 for META.
     assert_eq!(sectors.len(), 3 + 2 + 5 + 5 + 1);
 
     let files = Arc::new(FileDisk::read_only(dir.path()));
@@ -232,9 +235,9 @@ fn nothing_can_be_read_without_the_secret() {
     assert_eq!(disk.list("").unwrap(), [LOCK, META, "one", "two"]);
 }
 
-/// A first process dies at any operation of its start. The second one may see names that are not
-/// durable yet, and the machine loses power at any operation of its start. The third one must be able
-/// to start.
+/// Starts a node three times. The first start is killed at every possible disk operation. The
+/// second may see file names that are not durable yet, and loses power at every possible operation.
+/// The third start must succeed.
 #[test]
 fn crashes_while_the_directory_is_created_are_survived() {
     let start = |disk: &SimulatedDisk| DataDir::open(open(disk)?, Some("node1"), 7).map(|_| ());
@@ -276,7 +279,7 @@ fn what_does_not_fit_the_directory_is_refused_and_changes_nothing() {
     let error = refused(&encrypted, &[3; 31]);
     assert!(matches!(error, StorageError::ShortSecret { bytes: 31, bytes_min: 32 }), "{error}");
 
-    // Without a secret, also if there is no META yet.
+    // Opening without a secret is refused, even if there is no META file yet.
     let only_key = SimulatedDisk::default();
     open(&only_key).unwrap();
     for disk in [&encrypted, &only_key] {
@@ -297,7 +300,8 @@ fn what_does_not_fit_the_directory_is_refused_and_changes_nothing() {
     assert!(matches!(error, StorageError::Locked { .. }), "{error}");
 }
 
-/// No key depends on KEY, so that of another directory can replace it.
+/// The file KEY only verifies the secret; no encryption key is derived from it. So the KEY of
+/// another directory with the same secret can replace it.
 #[test]
 fn a_lost_key_file_is_replaced_by_that_of_another_directory() {
     let (disk, other) = (SimulatedDisk::default(), SimulatedDisk::default());

@@ -1,5 +1,5 @@
-//! The tests of the log once more, with encrypted files: all crash points, the whole table of
-//! `docs/disk-format.md`, and random operations.
+//! Reruns the tests of the write-ahead log on encrypted files: all crash points, all recovery cases
+//! listed in `docs/disk-format.md`, and random operations.
 
 use std::sync::Arc;
 

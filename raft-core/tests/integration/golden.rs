@@ -1,8 +1,9 @@
 //! Runs all stories in `tests/stories` and compares the transcripts with the expected ones.
 //!
-//! A story is a text file. It starts with a title sentence. Then it has blocks, separated by empty
-//! lines, each with commands, a line `---`, and the expected transcript. `UPDATE=1` replaces the
-//! expected transcripts; review them with `git diff`.
+//! A story is a text file that scripts a simulated cluster (`support/script.rs` lists the
+//! commands). It starts with a title sentence, followed by blocks separated by empty lines. Each
+//! block has commands, a line `---`, and the expected transcript. `UPDATE=1` replaces the expected
+//! transcripts; review them with `git diff`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -17,7 +18,7 @@ struct Block<'a> {
     transcript: &'a str,
 }
 
-/// Every story, in the order of file names.
+/// Runs every story, in the order of the file names.
 #[test]
 fn transcripts_of_all_stories_are_as_expected() {
     let files = story_files();
@@ -25,19 +26,19 @@ fn transcripts_of_all_stories_are_as_expected() {
     let update = std::env::var_os("UPDATE").is_some();
     let mut failures = String::new();
     for file in files {
-        let written = fs::read_to_string(&file).expect("a readable story");
+        let expected = fs::read_to_string(&file).expect("a readable story");
         let name = file.file_name().expect("a file").to_string_lossy().into_owned();
-        let actual = match catch_unwind(AssertUnwindSafe(|| replay(&written))) {
+        let actual = match catch_unwind(AssertUnwindSafe(|| replay(&expected))) {
             Ok(actual) => actual,
             Err(panic) => {
                 let _ = writeln!(failures, "== {name} ==\n{}", panic_text(&*panic));
                 continue;
             }
         };
-        if update && actual != written {
+        if update && actual != expected {
             fs::write(&file, actual).expect("a writable story");
-        } else if actual != written {
-            let _ = writeln!(failures, "== {name} ==\n{}", difference(&written, &actual));
+        } else if actual != expected {
+            let _ = writeln!(failures, "== {name} ==\n{}", difference(&expected, &actual));
         }
     }
     assert!(failures.is_empty(), "{failures}\n(UPDATE=1 replaces the expected transcripts)");
@@ -99,8 +100,8 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
 }
 
 /// The changed lines, with three lines of context before them.
-fn difference(written: &str, now: &str) -> String {
-    let (old, new): (Vec<&str>, Vec<&str>) = (written.lines().collect(), now.lines().collect());
+fn difference(expected: &str, actual: &str) -> String {
+    let (old, new): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), actual.lines().collect());
     let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
     let rest = old.len().min(new.len()) - head;
     let tail =

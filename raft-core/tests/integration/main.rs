@@ -1,5 +1,6 @@
-//! All tests of raft-core that use only its public interface, as one program, so that what they share is
-//! compiled and linked once. Run those of one file with `cargo test -p raft-core --test integration golden::`.
+//! All tests that use only the public interface of raft-core. They form one binary, so that their
+//! shared code is compiled and linked once. To run the tests of one file:
+//! `cargo test -p raft-core --test integration golden::`.
 
 mod bootstrap_restart;
 mod bootstrap_rounds;

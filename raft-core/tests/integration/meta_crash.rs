@@ -1,4 +1,7 @@
-//! The file META: its exact bytes, crashes at any point, and directories that are refused.
+//! The file META, which stores the identity of a node: its exact bytes, crashes at any point, and
+//! directories that are refused. A node is "formed" once META has a cluster id.
+//!
+//! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::sync::Arc;
 
@@ -53,7 +56,7 @@ fn the_bytes_of_meta_never_change() {
     );
 }
 
-/// A name of 64 bytes was accepted, although no membership can contain it.
+/// Regression: a name of 64 bytes used to be accepted, although no membership can contain it.
 #[test]
 fn a_name_that_is_too_long_is_damage() {
     let too_long = Meta { name: "n".repeat(64), ..formed() };
@@ -95,9 +98,9 @@ fn a_disk_never_changes_its_cluster() {
     let _ = dir.form(ClusterId(1));
 }
 
-/// Stops the disk after each operation while META is created and the node is formed, and tries all
-/// possible crash images. There must be the old META or the new one, and the next start must
-/// succeed.
+/// Stops the disk after each operation while META is created and the node is formed, and tries
+/// every disk state that a crash could leave. Each state must have the old META or the new one, and
+/// the next start must succeed.
 #[test]
 fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
     let form = |disk: &SimulatedDisk| -> Result<(), StorageError> {
@@ -215,8 +218,8 @@ fn another_name_is_refused_and_the_right_one_is_named() {
     assert!(text.contains("--id node1") && text.contains("--data-dir"), "{text}");
 }
 
-/// pitfall 15: a directory with a log but without META gets no new identity. Otherwise the node
-/// could vote twice.
+/// pitfall 15: a directory with a log but without META is refused. With a new identity, the node
+/// could vote twice in one term.
 #[test]
 fn pitfall_15_a_log_that_lost_its_meta_gets_no_new_identity() {
     for path in ["wal/1.log", "snap/5-2.snap"] {
@@ -266,7 +269,7 @@ fn a_name_that_is_empty_or_too_long_is_refused() {
     assert_eq!(open(&disk, Some(&longest)).unwrap().meta().name, longest);
 }
 
-/// The lock file is empty for a moment, before the process writes its id.
+/// An empty lock file counts too: the file is empty until its holder has written its process id.
 #[test]
 fn an_empty_lock_file_still_locks_the_directory() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,6 @@
 //! Three complete nodes in one process: leaders are killed or isolated, and followers catch up.
+//!
+//! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +47,7 @@ impl ThreeNodes {
     }
 
     fn node(&self, id: u64) -> &Node<Ledger> {
-        self.nodes[id as usize - 1].as_ref().expect("it runs")
+        self.nodes[id as usize - 1].as_ref().expect("the node is running")
     }
 
     fn running(&self) -> impl Iterator<Item = &Node<Ledger>> {
@@ -93,7 +95,8 @@ fn read(node: &Node<Ledger>) -> String {
     }
 }
 
-/// pitfall 32: acknowledged commands survive the leader, even if it had not synced them itself.
+/// pitfall 32: acknowledged commands survive a crash of the leader, even if the leader had not
+/// synced them itself.
 #[test]
 fn pitfall_32_a_killed_leader_takes_nothing_with_it() {
     let mut cluster = ThreeNodes::start();
@@ -143,7 +146,7 @@ fn pitfall_45_a_follower_that_was_down_receives_a_snapshot() {
         4 <= status.core.snapshot.index.0 && !status.restoring
     });
     assert_eq!(read(cluster.node(follower)), "a b c d e");
-    // The snapshot is on its own disk as well.
+    // The follower has also stored the snapshot on its own disk.
     cluster.kill(follower);
     cluster.restart(follower, options());
     assert!(4 <= cluster.node(follower).status().core.snapshot.index.0);
@@ -188,7 +191,7 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
     let early = lost.wait_timeout(Duration::ZERO);
     cluster.network.heal();
     let outcome = early.unwrap_or_else(|| lost.wait());
-    // It is refused only if the leader stepped down before the proposal, on a very slow machine.
+    // `Refused` needs a very slow machine, where the leader steps down before the proposal.
     let not_applied = matches!(outcome, Outcome::NotApplied | Outcome::Refused(_));
     assert!(not_applied, "{outcome:?}");
     assert_eq!(read(cluster.node(leader)), "a b");
@@ -202,8 +205,8 @@ fn pitfall_50_a_leader_with_a_broken_disk_is_replaced() {
     let leader = cluster.leader();
     cluster.disks[leader as usize - 1].fail_nth(OpKind::Sync, 1);
     let ticket = cluster.node(leader).propose(Bytes::from_static(b"b"), None);
-    // The others may have committed the command before the disk failed. The node may also have
-    // failed before the proposal, because it syncs an empty batch when it is idle.
+    // The other nodes may have committed the command before the disk failed. The leader may also
+    // have failed before the proposal, because it syncs an empty batch when it is idle.
     let outcome = ticket.wait();
     let is_allowed = match outcome {
         Outcome::Applied { .. } | Outcome::Unknown(UnknownCause::Failed) => true,
@@ -238,7 +241,8 @@ fn leadership_is_transferred_on_request() {
     assert_eq!(read(cluster.node(1)), "a b");
 }
 
-/// pitfall 58: a follower whose disk was blocked catches up, although its heartbeats never stopped.
+/// pitfall 58: a follower keeps answering heartbeats while its disk is blocked. It must catch up
+/// when the disk works again.
 #[test]
 fn pitfall_58_a_stalled_disk_does_not_block_replication() {
     let cluster = ThreeNodes::start();
@@ -251,7 +255,7 @@ fn pitfall_58_a_stalled_disk_does_not_block_replication() {
         cluster.apply(command);
     }
     let last = cluster.node(leader).status().core.committed;
-    assert!(cluster.node(slow).status().core.durable < last, "its disk is blocked");
+    assert!(cluster.node(slow).status().core.durable < last, "the disk must be blocked");
     disk.release_syncs();
     wait_until(cluster.node(slow), |status| last <= status.core.durable);
     assert_eq!(read(cluster.node(slow)), "a b c d");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Runs an example with cargo in this directory and returns its output.
+/// Runs an example with cargo, with `folder` as the working directory, and returns its output.
 fn run(example: &str, folder: &Path) -> String {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args([
@@ -13,7 +13,7 @@ fn run(example: &str, folder: &Path) -> String {
         concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"),
     ]);
     cargo.args(["--example", example]).current_dir(folder);
-    let Output { status, stdout, stderr } = cargo.output().expect("cargo is here");
+    let Output { status, stdout, stderr } = cargo.output().expect("cargo can be run");
     let stderr = String::from_utf8_lossy(&stderr);
     assert!(status.success(), "{example} failed: {stderr}");
     String::from_utf8(stdout).expect("examples print text")

@@ -1,5 +1,7 @@
 //! A complete single node: acknowledged commands survive crashes, and all waiting clients get an
 //! answer when the node stops or fails.
+//!
+//! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -144,7 +146,7 @@ fn proposals_that_wait_for_a_sync_share_the_next_one() {
     }
     let after = node.metrics();
     assert_eq!(after.proposals_applied - before.proposals_applied, COUNT + 1);
-    assert_eq!(after.syncs - before.syncs, 2, "one sync for the first, and one for all others");
+    assert_eq!(after.syncs - before.syncs, 2, "one sync for `first`, and one for `rest`");
 }
 
 /// pitfall 50: a failed sync ends the node, and nothing is acknowledged after it.
@@ -208,7 +210,7 @@ fn the_state_is_restored_from_a_snapshot_and_the_log() {
     let node = single(&disk);
     apply(&node, "a");
     apply(&node, "b");
-    let taken = node.snapshot_now().wait().expect("there is something new");
+    let taken = node.snapshot_now().wait().expect("there are entries to snapshot");
     assert_eq!(node.snapshot_now().wait(), Err(SnapshotFailure::NothingNew));
     apply(&node, "c");
     wait_until(&node, |status| status.core.snapshot == taken.position);

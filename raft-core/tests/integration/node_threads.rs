@@ -1,5 +1,6 @@
-//! Which threads step a node and write its log. Clients and transports may step a node on their own
-//! threads, so these tests use many threads at once, panics during a step, and slow disks.
+//! Tests which threads step a node (run its Raft logic) and write its log. Clients and transports
+//! may step a node on their own threads, so these tests use many threads at once, panics during a
+//! step, and slow disks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -34,7 +35,7 @@ struct TwoStreams {
     busy: Arc<[AtomicBool; 3]>,
 }
 
-/// For each node, the channel to its append thread, and its handle.
+/// For each node: the channel to its append thread, and the handle of the node.
 type ReceiversByNode = Arc<Mutex<BTreeMap<NodeId, (Sender<Message>, Handle<Ledger>)>>>;
 
 struct TwoStreamsTransport(ReceiversByNode);
@@ -107,7 +108,8 @@ fn many_threads_propose_and_read_with_a_separate_thread_for_appends() {
     propose_and_read_on_every_node(&handles(&cluster.nodes));
 }
 
-/// Blocks a sync of a follower's disk. Returns the id of the leader and the index of the follower.
+/// Blocks a sync of a follower's disk. Returns the id of the leader and the position of that
+/// follower in `nodes`.
 fn hold_a_sync(nodes: &[Handle<Ledger>], disks: &[SimulatedDisk]) -> (NodeId, usize) {
     apply_on_leader(nodes, "first");
     let leader = leader(nodes).expect("a leader has just applied a command").id();
@@ -128,7 +130,7 @@ fn only_the_append_thread_waits_for_the_disk() {
     let (disk, node) = (&disks[slow], &nodes[slow]);
     let is_busy = || busy[slow].load(Ordering::SeqCst);
     let busy_before = is_busy();
-    // Wait until it has heard from its leader for longer than an election timeout.
+    // Wait until the follower has kept hearing from the leader for three election timeouts.
     let term = node.status().core.term;
     let end = node.now() + options().config.election_timeout_min * 3;
     while node.status().core.contact.is_none_or(|contact| contact < end)
@@ -145,8 +147,8 @@ fn only_the_append_thread_waits_for_the_disk() {
     wait_until(node, |status| status.core.durable == status.core.last.index);
 }
 
-/// If the last sync was slow, the append thread does not wait for the next one. It receives more
-/// appends, which join the next batch, so the leader does not consider them lost.
+/// If the last sync was slow, the append thread does not wait for the next sync. The thread keeps
+/// receiving appends, which join the next batch, so the leader does not consider them lost.
 ///
 /// On a busy machine another, quick sync can happen in between, and then the disk counts as fast
 /// again. So the test allows several attempts.
@@ -203,7 +205,7 @@ fn propose_and_read_on_every_node(nodes: &[Handle<Ledger>]) {
             for _ in 0..5 {
                 thread::sleep(Duration::from_millis(60));
                 if let Some(leader) = leader(nodes) {
-                    // This may fail. Then the leader does not change.
+                    // A failed transfer is fine: the leader just stays the same.
                     let _ = leader.transfer(None).wait();
                 }
             }
@@ -265,8 +267,8 @@ fn a_panic_while_stepping_a_node_ends_only_that_node() {
         .collect();
     let nodes = handles(&running);
     let end = Instant::now() + TIMEOUT;
-    // n3 applies a command when a message arrives, on the thread of the sender. If n3 is the
-    // leader, it panics as well, and another node takes over.
+    // n3 applies a command when a message arrives, so it panics on the thread of the sender. If n3
+    // happens to be the leader, it still panics, and another node takes over.
     while nodes[2].status().failed.is_none() {
         assert!(Instant::now() < end, "n3 did not panic");
         if let Some(leader) = leader(&nodes) {
@@ -333,8 +335,8 @@ fn client_steps_node(step_on_caller: bool) -> (bool, bool) {
     (proposing, reading)
 }
 
-/// By default this is off, because the caller may hold a lock that a closure, a waker or the state
-/// machine needs.
+/// `step_on_caller` is off by default, because the caller may hold a lock that a closure, a waker
+/// or the state machine needs.
 #[test]
 fn a_client_steps_no_node_by_default() {
     assert_eq!(client_steps_node(false), (false, false));

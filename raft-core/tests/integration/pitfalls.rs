@@ -1,6 +1,9 @@
 //! Tests for bugs that other Raft systems had. Each test fails if our protection against the bug is
 //! removed. The numbers are those of the table in `docs/raft.md`, which also lists the tests in
 //! other files.
+//!
+//! `Story` runs the commands listed in `support/script.rs`. `story.forge(from, to, term, body)`
+//! injects a message. `5@2` is the entry at index 5 with term 2, and `n1@2` is node 1 in term 2.
 
 use std::fs;
 use std::path::Path;
@@ -43,7 +46,8 @@ fn pitfall_1_a_leader_first_commits_an_entry_of_its_own() {
     assert_eq!(story.voters(2), [2, 3, 4]);
 }
 
-/// pitfall 7: the leader crashes before it has left a joint membership. The next one leaves it.
+/// pitfall 7: if the leader crashes during a joint membership (old and new voters together), the
+/// next leader completes the change.
 #[test]
 fn pitfall_7_the_next_leader_leaves_a_joint_membership() {
     let mut story = Story::of("cluster 4\nlead 1\nhold append\nremove 1 4");
@@ -56,7 +60,8 @@ fn pitfall_7_the_next_leader_leaves_a_joint_membership() {
     }
 }
 
-/// pitfall 8: a joint membership is left by one entry, however long that takes to be committed.
+/// pitfall 8: the leader appends only one entry to end a joint membership, however long that entry
+/// takes to commit.
 #[test]
 fn pitfall_8_a_joint_membership_is_left_once() {
     let mut story = Story::of("cluster 3\nlead 1\nhold append\nremove 1 3\ndeliver append\nsettle");
@@ -74,14 +79,15 @@ fn pitfall_10_a_removed_leader_stops_leading() {
     let story = Story::of("cluster 3\nlead 1\nremove 1 1\nrun 800ms");
     assert!(!story.leads(1) && story.status(1).removed);
     assert!(story.leads(2) || story.leads(3));
-    // Even if nobody can take over, it does not lead for ever.
+    // Even if it cannot reach a successor, the removed leader eventually steps down.
     let mut story = Story::of("cluster 3\nlead 1\nremove 1 1\nsettle\ncut 1\nrun 1s");
     assert!(!story.leads(1));
     story.run("heal\nrun 1s");
     assert!(story.leads(2) || story.leads(3));
 }
 
-/// pitfall 11: a leader that is no voter of the new membership leads until that is committed.
+/// pitfall 11: a leader that is not a voter in the new membership keeps leading until that
+/// membership is committed.
 #[test]
 fn pitfall_11_a_removed_leader_commits_its_removal() {
     let mut story = Story::of("cluster 3\nlead 1\nhold append\nremove 1 1\ndeliver append\nsettle");
@@ -167,9 +173,9 @@ fn pitfall_13_election_counts_by_an_uncommitted_membership() {
         "node 1 log=1,1 at 2 voters 1 2 3 4 5\nnode 2\nnode 3\nnode 4 empty\nnode 5 empty\n\
          cut 3\ncut 4\ncut 5\ncampaign 1\nsettle",
     );
-    assert!(!story.leads(1), "it has only two votes of five");
+    assert!(!story.leads(1), "n1 has only two votes of five");
     story.run("heal\ncut 4\ncut 5\ncampaign 1\nsettle");
-    assert!(story.leads(1), "it has three votes of five");
+    assert!(story.leads(1), "n1 has three votes of five");
 }
 
 /// pitfall 14: a node accepts a snapshot even if it is not in the membership of that snapshot.
@@ -183,8 +189,8 @@ fn pitfall_14_a_node_outside_the_snapshots_membership_takes_it() {
     assert_eq!(story.voters(3), [1, 2]);
 }
 
-/// Tells the checker that the entries of term 1 up to `last` are committed. It cannot know this,
-/// because the messages of their leader are forged.
+/// Tells the safety checker that the entries of term 1 up to `last` are committed. The checker
+/// cannot see that itself, because the leader's messages are forged.
 fn assume_committed(story: &mut Story, last: u64) {
     let places: Vec<LogPosition> = (1..=last).map(|index| at(index, 1)).collect();
     story.cluster.safety.assume_committed(&places);
@@ -252,7 +258,7 @@ fn pitfall_19_pre_vote_does_not_stop_a_transfer() {
     assert_eq!(story.cluster.transfers.into_values().collect::<Vec<_>>(), [Ok(NodeId(2))]);
 }
 
-/// pitfall 20: late grants do not make a leader campaign again.
+/// pitfall 20: pre-vote grants that arrive late do not make a leader campaign again.
 #[test]
 fn pitfall_20_late_pre_votes_do_not_move_a_leader() {
     let mut story =
@@ -331,7 +337,8 @@ fn pitfall_25_figure_8() {
     assert_eq!(story.log(3)[1], (2, 3));
 }
 
-/// pitfall 26: heartbeats, probes, old appends and new terms remove no acknowledged entries.
+/// pitfall 26: heartbeats, probes (empty appends), old appends and new terms remove no acknowledged
+/// entries.
 #[test]
 fn pitfall_26_nothing_but_a_conflict_cuts_the_log() {
     let mut story = follower("log=1,2,2 term=2");
@@ -350,8 +357,8 @@ fn pitfall_26_nothing_but_a_conflict_cuts_the_log() {
     assert_eq!(story.log(1), before, "a leader that steps down must keep its entries");
 }
 
-/// pitfall 27: a follower acknowledges only the entries that the append verified, not its whole
-/// log.
+/// pitfall 27: a follower acknowledges only the entries that the append showed to match the
+/// leader's log, not its whole log.
 #[test]
 fn pitfall_27_acknowledges_only_what_was_covered() {
     let mut story = follower("log=1,1,1,1,1 term=1");
@@ -378,7 +385,8 @@ fn pitfall_28_late_answers_do_not_move_progress_back() {
         story.forge(2, 1, 2, Body::AppendReply { result });
     }
     assert_eq!(next(&story), Index(6));
-    // While the leader probes a follower, it accepts only the refusal of its last probe.
+    // While the leader probes for the point where a follower's log matches, it ignores all refusals
+    // except that of its latest probe.
     let mut probing =
         Story::of("node 1 log=1,1,1,1,1,1\nnode 2 log=1\nnode 3 log=1\nhold append\nlead 1");
     let result = AppendResult::Conflict { prev: Index(3), hint: at(1, 1) };
@@ -416,7 +424,7 @@ fn pitfall_32_a_leader_counts_itself_after_its_sync() {
     assert_eq!(story.status(1).committed, Index(3));
 
     let mut story = Story::of("cluster 3\nhold-sync 1\ncampaign 1\nsettle");
-    assert!(!story.leads(1), "it must not count its own vote before the sync");
+    assert!(!story.leads(1), "n1 must not count its own vote before the sync");
     story.run("sync 1");
     assert!(story.leads(1));
 }
@@ -478,7 +486,8 @@ fn pitfall_34_the_term_is_written_with_its_entry() {
     assert_eq!(write.entries, [entry(2, 6)]);
 }
 
-/// pitfall 35: a follower commits only entries that the current leader has verified.
+/// pitfall 35: a follower commits only entries that are verified to match the log of the current
+/// leader.
 #[test]
 fn pitfall_35_commit_is_bounded_by_what_was_verified() {
     let mut story = follower("log=1,1,1,1 term=1");
@@ -513,7 +522,8 @@ fn pitfall_37_a_single_node_applies_again() {
     assert_eq!(story.cluster.reads.values().copied().collect::<Vec<_>>(), [Ok(Index(5))]);
 }
 
-/// pitfall 38: uncommitted entries of earlier terms count against the limit of a new leader.
+/// pitfall 38: uncommitted entries of earlier terms count against a new leader's
+/// `uncommitted_bytes_max`.
 #[test]
 fn pitfall_38_the_limit_of_uncommitted_bytes_spans_terms() {
     let mut story = Story::of(
@@ -542,8 +552,8 @@ fn pitfall_39_an_old_snapshot_keeps_the_newer_suffix() {
     assert_eq!(story.status(1).committed, Index(3), "entries in a snapshot are committed");
 }
 
-/// pitfall 40: if the log differs from the snapshot at its last entry, the installation removes the
-/// whole log, and no second snapshot is needed.
+/// pitfall 40: if the log conflicts with the last entry of a received snapshot, installing the
+/// snapshot removes the whole log, and no second snapshot is needed.
 #[test]
 fn pitfall_40_a_divergent_tail_does_not_survive_a_snapshot() {
     let mut story = Story::of(
@@ -738,15 +748,15 @@ fn pitfall_58_a_stalled_disk_does_not_block_the_pipeline() {
         story.run("put 1 a b c\nrun 300ms");
     }
     let status = story.status(1);
-    assert!(status.peers[0].matched < Index(10), "its disk must be blocked");
+    assert!(status.peers[0].matched < Index(10), "the disk of n2 must be blocked");
     assert!(story.leads(1), "the leader must not change");
     story.run("free-sync 2\nrun 1s");
     assert_eq!(story.status(2).durable, story.status(1).last.index);
     assert_eq!(story.applied(2), story.applied(1));
 }
 
-/// The table in `docs/raft.md` is complete: it has all rows, all tests in it exist, and it has all
-/// tests of this file.
+/// The table in `docs/raft.md` has a row for each pitfall, names only tests that exist, and names
+/// every pitfall test in this file.
 #[test]
 fn the_table_of_pitfalls_names_the_tests() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -779,8 +789,8 @@ fn the_table_of_pitfalls_names_the_tests() {
     }
 }
 
-/// Nodes once adopted the absurdly high term of a forged vote request. The next term could not be
-/// encoded, so the cluster never had a leader again.
+/// Regression: nodes used to adopt the absurdly high term of a forged vote request. The next term
+/// could not be encoded, so the cluster never had a leader again.
 #[test]
 fn an_absurdly_high_term_is_not_adopted() {
     let mut story = Story::of("cluster 3\nlead 1\nput 1 a\nsettle");

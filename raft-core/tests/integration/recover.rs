@@ -1,5 +1,6 @@
-//! A new cluster from the data directory of a stopped node: everything the node had is in the new
-//! directory, the old one is not changed, and a crash leaves no directory that looks complete.
+//! Creates a new cluster from the data directory of a stopped node. All data of the node must be in
+//! the new directory, the old directory must not change, and a crash must not leave an incomplete
+//! directory that looks complete.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use raft_core::storage::meta::{DataDir, Meta};
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::types::{LogPosition, NodeId};
 
-/// The pieces of its snapshot, and then the commands.
+/// A state machine that collects the pieces of the restored snapshot, followed by the commands
+/// applied after it.
 #[derive(Default, Debug, PartialEq, Eq)]
 struct Words(Vec<Bytes>);
 
@@ -74,11 +76,12 @@ fn create(disk: &SimulatedDisk, from: &SimulatedDisk) -> Result<Meta, StorageErr
     create_recovered(&disk.handle(), &node, &log, &words, &options(5))
 }
 
-/// Starts on a new directory like a node does, and compares it with the old one.
+/// Opens the new directory as a starting node would, and compares its contents with the old
+/// directory.
 fn assert_recovered(new: &SimulatedDisk, old: &SimulatedDisk) {
     let (_, old_log, expected) = read(old);
     let dir = DataDir::open(new.handle(), Some("node7"), 99).unwrap();
-    let (node, cluster) = (dir.meta().node_id, dir.meta().cluster.expect("it is formed"));
+    let (node, cluster) = (dir.meta().node_id, dir.meta().cluster.expect("META has a cluster id"));
     assert!(node != NODE && cluster != CLUSTER, "old nodes must not take part");
     let (_, recovered) = Storage::open(new.handle(), dir.meta(), options(6)).unwrap();
     assert_eq!((recovered.last(), recovered.entries.len()), (old_log.last, 0));
@@ -88,7 +91,7 @@ fn assert_recovered(new: &SimulatedDisk, old: &SimulatedDisk) {
     let (_, log, found) = read(new);
     assert_eq!(found, expected);
     assert_eq!((log.last, log.snapshot), (old_log.last, Some(old_log.last)));
-    let me = membership().member(NODE).expect("it is a member").clone();
+    let me = membership().member(NODE).expect("the old node is a member").clone();
     assert_eq!(log.membership, Membership::of_voters([(node, me)]));
 }
 
@@ -122,14 +125,14 @@ fn a_snapshot_and_a_log() {
     expected.extend(words(&[(4, 1), (5, 1), (6, 1)]));
     assert_eq!(found.0, expected);
     recover(&old);
-    // A cluster can be lost twice.
+    // A recovered directory can be recovered again.
     let again = SimulatedDisk::default();
     create(&again, &old).unwrap();
     recover(&again);
 }
 
-/// The machine stopped while it wrote the last batch. Whatever a crash may leave of it can be
-/// recovered, and everything before it is there.
+/// The machine crashes while it writes the last batch. Recovery must succeed whichever part of that
+/// batch survives, and must keep all earlier entries.
 #[test]
 fn a_torn_tail() {
     let disk = formed();
@@ -172,8 +175,8 @@ fn a_crash_leaves_no_directory_that_looks_complete() {
     assert!(0 < complete, "META may be durable before its sync has returned");
 }
 
-/// A new cluster was to begin with a backup, but META could not be written. The snapshot that is
-/// left belongs to that cluster. It must not keep the node out of another one.
+/// Restoring a backup into a new cluster fails while META is written, and leaves a snapshot of that
+/// cluster behind. The snapshot must not prevent the node from joining another cluster.
 #[test]
 fn a_directory_can_join_after_an_unfinished_restore() {
     let disk = SimulatedDisk::default();
@@ -192,9 +195,9 @@ fn a_directory_can_join_after_an_unfinished_restore() {
 fn directories_that_cannot_be_recovered() {
     let open = |disk: &SimulatedDisk| StoppedNode::open(disk.handle()).err();
     let disk = SimulatedDisk::default();
-    assert!(matches!(open(&disk), Some(RecoverError::NoData)), "it is empty");
+    assert!(matches!(open(&disk), Some(RecoverError::NoData)), "the directory is empty");
     Meta::create("node7", 7).store(&disk).unwrap();
-    assert!(matches!(open(&disk), Some(RecoverError::NoData)), "it has no cluster");
+    assert!(matches!(open(&disk), Some(RecoverError::NoData)), "META has no cluster id");
 
     let disk = stopped(&[]);
     let running = DataDir::open(disk.handle(), None, 1).unwrap();
@@ -202,7 +205,7 @@ fn directories_that_cannot_be_recovered() {
     assert!(matches!(locked, Some(RecoverError::Storage(StorageError::Locked { .. }))));
     drop(running);
 
-    // It has joined, but has received nothing.
+    // A node that has joined a cluster, but has received nothing yet.
     let disk: Arc<dyn Disk> = Arc::new(SimulatedDisk::default());
     let mut joined = DataDir::open(disk.clone(), Some("node8"), 8).unwrap();
     join(&mut joined, CLUSTER, &options(1)).unwrap();

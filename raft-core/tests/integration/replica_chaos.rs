@@ -25,9 +25,10 @@ struct Run {
     cluster: Cluster,
     random: Rng,
     size: u64,
-    /// The command of each proposal.
+    /// The command of each proposal, by request number.
     commands: BTreeMap<u64, String>,
-    /// For each read: the highest position of a command that was acknowledged before it began.
+    /// For each read: how many commands it must see, which is the position (from 1) of the latest
+    /// command that was acknowledged before the read began.
     reads: BTreeMap<u64, usize>,
 }
 
@@ -157,8 +158,8 @@ impl Run {
         self.commands.insert(last, "last".to_owned());
     }
 
-    /// Checks all answers. Returns the number of applied, refused, not applied and unknown
-    /// proposals.
+    /// Checks all answers. Returns how many proposals had each outcome: applied, refused, not
+    /// applied, unknown.
     fn check(&self, seed: u64) -> [u64; 4] {
         let ledger = self.cluster.applied(n(1));
         for id in (2..=self.size).map(n) {

@@ -1,5 +1,7 @@
-//! The answers that clients of a replica get. Each test causes one outcome of a proposal or a read,
-//! and checks that this outcome is true.
+//! The answers that clients of a replica get. Each test provokes one outcome of a proposal or a
+//! read, and checks that the reported outcome matches what happened.
+//!
+//! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::time::Duration;
 
@@ -81,7 +83,7 @@ fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
     cluster.settle();
     assert_eq!(cluster.outcomes[&late], Outcome::Refused(ProposalRefusal::Deadline));
     assert_eq!(cluster.outcomes.get(&in_the_log), None);
-    assert!(cluster.replica(leader).deadline() <= deadline, "it must wake up in time to answer");
+    assert!(cluster.replica(leader).deadline() <= deadline, "the leader must wake up in time");
     cluster.run(Duration::from_millis(60));
     assert_eq!(cluster.outcomes[&in_the_log], Outcome::Unknown(UnknownCause::Deadline));
     cluster.run(SECOND);
@@ -156,8 +158,9 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
     assert_eq!(cluster.applied(leader), "a b c");
 }
 
-/// The snapshot ends with an entry of a later term, so no entry of the old leader can follow it. Its
-/// proposals above the snapshot once waited for the next entry, which may never come.
+/// The old leader receives a snapshot that ends with an entry of a later term, so its proposals at
+/// higher indexes can never be committed. Regression: they used to stay open until the next entry
+/// arrived, which might never happen.
 #[test]
 fn a_proposal_above_a_received_snapshot_was_not_applied() {
     let mut cluster = ready_cluster_with(3, |config| config.retained_bytes_min = 0);
@@ -186,7 +189,7 @@ fn pitfall_50_a_failed_disk_ends_the_replica() {
     cluster.node(leader).set_held(&[Hold::Sync], true);
     let id = cluster.propose(leader, "a", Time::NEVER);
     let read = cluster.read(leader, Time::NEVER);
-    // Work that was not taken before the failure is dropped as well.
+    // Output that `take_work` has not collected before the failure is dropped as well.
     cluster.node(leader).set_held(&[Hold::Effects], true);
     cluster.propose(leader, "not taken", Time::NEVER);
     cluster.step(leader, Input::Failed);
@@ -273,8 +276,8 @@ fn a_read_sees_every_write_acknowledged_before_it_on_any_node() {
     }
 }
 
-/// pitfall 53: a leader without a majority does not answer reads. They fail at their deadline or
-/// when it steps down.
+/// pitfall 53: a leader without a majority does not answer reads. The reads fail at their deadline
+/// or when the leader steps down.
 #[test]
 fn pitfall_53_a_read_without_a_quorum_is_never_answered_from_the_state() {
     let mut cluster = ready_cluster(3);
@@ -300,7 +303,7 @@ fn a_read_past_its_deadline_is_refused() {
     assert_eq!(cluster.reads[&late], Err(ReadRefusal::Deadline));
 }
 
-/// pitfall 57: only one transfer can be in progress, and it ends after a timeout.
+/// pitfall 57: only one leadership transfer can be in progress, and it ends after a timeout.
 #[test]
 fn pitfall_57_transfers_end_one_by_one() {
     let mut cluster = ready_cluster(3);

@@ -1,5 +1,8 @@
 //! Snapshots of a replica: it never takes two at the same time, and restores a received one piece
 //! by piece.
+//!
+//! The "mark" of a snapshot is the record in the log that says that the snapshot file is durable.
+//! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::time::Duration;
 
@@ -15,8 +18,8 @@ use raft_core::types::{Index, NodeId, Time};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns a cluster, its leader and a follower that is down. The leader has a snapshot of `a b c`,
-/// and `d` in its log. The follower has none of these.
+/// Returns a cluster, its leader and a follower that is down. The leader has a snapshot of the
+/// commands `a b c`, and `d` in its log. The follower has none of these commands.
 fn cluster_with_outdated_follower() -> (Cluster, NodeId, NodeId) {
     let mut cluster = ready_cluster_with(3, |config| config.retained_bytes_min = 0);
     let leader = cluster.wait_for_leader();
@@ -152,7 +155,7 @@ fn an_unreadable_piece_ends_the_replica_and_an_unrequested_one_is_ignored() {
     assert!(cluster.nodes[&leader].restore_error.as_deref().unwrap().ends_with("the disk failed"));
 }
 
-/// pitfall 45: a snapshot that becomes due while another one is being written is taken after it.
+/// pitfall 45: a snapshot that becomes due while another is being written is taken afterwards.
 #[test]
 fn pitfall_45_a_trigger_during_a_snapshot_is_not_lost() {
     let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
@@ -163,7 +166,7 @@ fn pitfall_45_a_trigger_during_a_snapshot_is_not_lost() {
         cluster.settle();
     }
     let snapshot = |cluster: &Cluster| cluster.replica(leader).raft().status().snapshot.index;
-    assert_eq!(snapshot(&cluster), Index(0), "the first one is still being written");
+    assert_eq!(snapshot(&cluster), Index(0), "the first snapshot is still being written");
     let request = cluster.admin_request(leader, |id| Input::SnapshotNow { id });
     cluster.settle();
     assert_eq!(cluster.snapshots_taken[&request], Err(SnapshotFailure::InProgress));
@@ -223,8 +226,8 @@ fn a_snapshot_request_is_answered_when_the_mark_is_durable() {
     assert_eq!(cluster.replica(leader).raft().log().snapshot().position, taken);
 }
 
-/// If another snapshot was written before the mark of the requested one was synced, the request
-/// never got an answer.
+/// Regression: a snapshot request used to get no answer if a second snapshot was written before the
+/// mark of the requested snapshot was synced.
 #[test]
 fn a_snapshot_request_is_answered_even_if_another_snapshot_follows_soon() {
     let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
@@ -246,8 +249,9 @@ fn a_snapshot_request_is_answered_even_if_another_snapshot_follows_soon() {
     assert!(cluster.snapshots_taken[&request].is_ok());
 }
 
-/// The membership in force is part of a snapshot that the node still restores. The answer was
-/// `NotApplied`, as soon as the first entry of the new term was applied.
+/// A request for a change that is already in effect succeeds, even if the current membership is in
+/// a snapshot that is still being restored. Regression: the answer used to be `NotApplied` as soon
+/// as the first entry of the new term was applied.
 #[test]
 fn a_repeated_change_of_the_membership_is_confirmed_while_a_snapshot_is_restored() {
     let mut cluster = ready_cluster(1);
@@ -306,7 +310,7 @@ fn a_failed_snapshot_is_tried_again_later() {
     cluster.step(leader, Input::SnapshotFailed("no room".to_owned()));
     cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();
-    assert!(!cluster.node(leader).is_writing_snapshot(), "it must not try again immediately");
+    assert!(!cluster.node(leader).is_writing_snapshot(), "the retry must not be immediate");
     cluster.now = cluster.now + SECOND * 60;
     cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();

@@ -1,5 +1,7 @@
 //! The simulated disk without faults: it works like a directory on a real disk, and knows which
 //! changes are durable.
+//!
+//! An "image" is an independent copy of the disk, as a crash could leave it.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,7 +9,7 @@ use std::io::ErrorKind;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::simulated_disk::{Crash, SECTOR_BYTES, SimulatedDisk, Unsynced};
 
-/// The numbers of sectors, file lengths and names that are not durable.
+/// Counts the changes that are not durable: sectors, file lengths and directory entries.
 fn count_unsynced(sim: &SimulatedDisk) -> [usize; 3] {
     let mut counts = [0; 3];
     for item in sim.unsynced() {
@@ -63,7 +65,7 @@ fn check_bytes(disk: &dyn Disk) {
 
 #[test]
 fn write_zeroes_is_the_same_as_writing_zero_bytes() {
-    // Inside the data, across its end, after its end, and no bytes at all.
+    // The ranges lie inside the data, across its end, or after its end. The last one is empty.
     for (at, bytes) in [(0, 600), (700, 9), (300, 9_000), (5_000, 3_000), (20_000, 0)] {
         let sim = SimulatedDisk::new(1);
         let disk = sim.handle();
@@ -87,7 +89,7 @@ fn write_zeroes_is_the_same_as_writing_zero_bytes() {
         disk.open("by_write_zeroes").unwrap().sync().unwrap();
         assert!(sim.durable_image().contents("by_write_zeroes") == sim.contents("by_write_zeroes"));
     }
-    // Only the two sectors that had other content are unsynced.
+    // Only the two sectors that held non-zero bytes count as unsynced.
     let sim = SimulatedDisk::new(1);
     let disk = sim.handle();
     let mut file = disk.create("segment").unwrap();
@@ -218,7 +220,7 @@ fn writes_of_a_dead_process_are_readable_but_not_durable() {
     assert_eq!(sim.contents("a").unwrap(), [2; 512]);
     assert_eq!(count_unsynced(&sim), [1, 0, 1]);
     assert_eq!(sim.durable_image().contents("a").unwrap(), [1; 512]);
-    // The next process may still make it durable.
+    // The next process can still make the write durable.
     sim.handle().open("a").unwrap().sync().unwrap();
     assert_eq!(sim.durable_image().contents("a").unwrap(), [2; 512]);
     assert_eq!(sim.durable_image().paths(), ["a"]);
@@ -257,8 +259,8 @@ fn a_large_file_of_zeroes_uses_no_sectors() {
 
 #[test]
 fn a_file_that_grows_after_a_crash_has_zeroes_after_its_old_end() {
-    // The crash can leave any part of the longer file. A later write after its end must leave
-    // zeroes in between.
+    // The crash can leave the file at any length between the old and the new one. A later write
+    // beyond that end must leave zeroes in the gap.
     for seed in 0..100 {
         let sim = SimulatedDisk::new(seed);
         let disk = sim.handle();

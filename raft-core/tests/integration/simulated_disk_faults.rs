@@ -20,7 +20,7 @@ fn file_of_ones(sim: &SimulatedDisk, len: usize) -> Box<dyn DiskFile> {
     file
 }
 
-/// The number of sectors that no later sync will write, because an earlier one failed.
+/// Counts the "given up" sectors: their sync failed, so no later sync will write them.
 fn given_up(sim: &SimulatedDisk) -> usize {
     let given_up = |item: &Unsynced| matches!(item, Unsynced::Sector { given_up: true, .. });
     sim.unsynced().iter().filter(|item| given_up(item)).count()
@@ -68,8 +68,8 @@ fn a_failed_write_writes_nothing_and_a_short_one_whole_sectors() {
     assert!(lengths.iter().all(|count| 0 < *count), "{lengths:?}");
 }
 
-/// pitfall 50: after a failed sync, its bytes are still readable, but later syncs succeed without
-/// making them durable.
+/// pitfall 50 (see `docs/raft.md`): after a failed sync, the unsynced bytes are still readable, but
+/// later syncs succeed without making them durable.
 #[test]
 fn pitfall_50_a_sync_after_a_failed_one_does_not_make_its_bytes_durable() {
     let mut survived = 0;
@@ -184,7 +184,7 @@ fn any_kind_of_operation_can_fail_without_effect() {
         assert!(!succeeds(kind), "{kind:?}");
         assert_eq!((sim.paths(), sim.unsynced()), (vec!["a".to_owned()], vec![]), "{kind:?}");
     }
-    assert!(sim.create("b").is_ok(), "it must fail only once");
+    assert!(sim.create("b").is_ok(), "an operation must fail only once");
 }
 
 #[test]
@@ -225,6 +225,7 @@ fn bits_can_be_flipped_and_files_cut_without_a_process() {
     assert_eq!(sim.durable_image().contents("a").unwrap().len(), 514);
 }
 
+/// The "fuse" is the limit set by `stop_after_ops`.
 #[test]
 fn a_fuse_allows_a_number_of_changes_and_then_stops_the_disk() {
     let sim = SimulatedDisk::new(1);
@@ -260,7 +261,7 @@ fn a_wiped_disk_is_empty_and_its_process_is_dead() {
 
 #[test]
 fn only_a_crash_with_damage_leaves_garbage() {
-    let (mut cut, mut garbage) = ([0, 0], [0, 0]);
+    let (mut torn, mut garbage) = ([0, 0], [0, 0]);
     for seed in 0..300 {
         for (number, crash) in [Crash::Power, Crash::PowerAndDamage].into_iter().enumerate() {
             let sim = SimulatedDisk::new(seed);
@@ -279,17 +280,18 @@ fn only_a_crash_with_damage_leaves_garbage() {
                 assert!(!effects.damage);
             }
             if crash == Crash::Power {
-                // A sector is torn only if a whole one is missing, and never the first of a page.
+                // A sector is torn (half written) only if another sector is lost entirely. The
+                // first sector of a page is never torn.
                 assert!(!effects.damage);
                 assert!(effects.sectors_torn == 0 || 0 < effects.sectors_dropped);
                 let mut first_of_pages = sectors.iter().step_by(8);
                 assert!(first_of_pages.all(|it| it.iter().all(|byte| *byte == it[0])));
             }
-            cut[number] += effects.sectors_torn;
+            torn[number] += effects.sectors_torn;
             garbage[number] += effects.sectors_garbage;
         }
     }
-    assert!(100 < cut[0] && 100 < cut[1], "{cut:?}");
+    assert!(100 < torn[0] && 100 < torn[1], "{torn:?}");
     assert!(garbage[0] == 0 && 100 < garbage[1], "{garbage:?}");
 }
 

@@ -1,5 +1,9 @@
 //! Snapshot files: their exact bytes, crashes at any point, and the detection of damaged files and
 //! chunks.
+//!
+//! A snapshot is stored as a sequence of *pieces* from the state machine, and sent to followers in
+//! *chunks* of bytes. It is *marked* once a record in the log names it. "pitfall N" refers to the
+//! table of known Raft bugs in `docs/raft.md`.
 
 use std::sync::Arc;
 
@@ -158,8 +162,8 @@ fn writing_a_piece_that_is_too_large_panics() {
     let _ = writer.write_piece(&vec![0; PIECE_BYTES_MAX + 1]);
 }
 
-/// pitfall 44: after a crash at any operation, a file with its final name is complete, a finished
-/// snapshot exists, and the older one is unchanged.
+/// pitfall 44: after a crash at any operation, every file with its final name is complete, the new
+/// snapshot exists if writing it succeeded, and the older snapshot is unchanged.
 #[test]
 fn pitfall_44_a_crash_while_writing_leaves_all_or_nothing() {
     let old = SimulatedDisk::default();
@@ -187,15 +191,15 @@ fn pitfall_44_a_crash_while_receiving_leaves_all_or_nothing() {
     crash_everywhere(&old, attempt, &before);
 }
 
-/// Runs `attempt` once for each disk operation, stops the disk after it, and checks all crash
-/// images.
+/// Runs `attempt` once for each disk operation and stops the disk after that operation. Then checks
+/// every disk state that a crash could leave.
 fn crash_everywhere<E>(
     old: &SimulatedDisk,
     attempt: impl Fn(&SimulatedDisk) -> Result<SnapshotMeta, E>,
     before: &SnapshotMeta,
 ) {
     let whole = old.durable_image();
-    let expected = attempt(&whole).ok().expect("without a crash it succeeds");
+    let expected = attempt(&whole).ok().expect("the attempt succeeds without a crash");
     let mut images = 0;
     for last in 0..=whole.ops() {
         let disk = old.durable_image();
@@ -220,8 +224,8 @@ fn crash_everywhere<E>(
     assert!(whole.ops() > 6 && images > 100, "{} operations, {images} images", whole.ops());
 }
 
-/// pitfall 47: each flipped bit is detected when the file is verified, and before any of it is sent
-/// to a follower.
+/// pitfall 47: each flipped bit is detected when the file is verified, and before any part of the
+/// file is sent to a follower.
 #[test]
 fn pitfall_47_every_flipped_bit_is_found() {
     let disk = SimulatedDisk::default();
@@ -339,8 +343,8 @@ fn chunks_may_be_repeated_but_not_skipped() {
     assert_eq!(positions(&to), [at(9, 3)]);
 }
 
-/// If the disk is full, which may show only at the sync, the incomplete file is deleted: the system
-/// may have dropped some of its bytes.
+/// If the disk is full (which only the sync may report), the incomplete file is deleted, because
+/// the operating system may have dropped some of its bytes.
 #[test]
 fn after_a_full_disk_a_snapshot_is_received_from_the_start() {
     let from = snapshots(&SimulatedDisk::default(), OTHER);
@@ -416,7 +420,8 @@ fn a_newer_format_is_refused_and_both_versions_are_named() {
     assert!(matches!(error, StorageError::NewerFormat { found: 2, known: 1, .. }), "{error}");
 }
 
-/// Seed 15943: the node started, and deleted the snapshot of a newer program.
+/// Regression (simulator seed 15943): a read error used to hide that a snapshot had a newer format,
+/// so the node started and deleted that snapshot.
 #[test]
 fn a_header_that_the_disk_cannot_read_is_not_ignored() {
     let disk = SimulatedDisk::default();

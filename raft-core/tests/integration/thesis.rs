@@ -1,5 +1,7 @@
 //! One test for each rule of Ongaro's thesis ("Consensus: Bridging Theory and Practice", 2014). The
-//! comment above a test names the section of the thesis.
+//! comment above a test names the section of the thesis. The tests drive a simulated cluster with a
+//! `Story`: `run` executes script commands, and `forge(from, to, term, body)` delivers a made-up
+//! message. `3@2` means the entry at index 3 with term 2; `n1@5` means node 1 in term 5.
 
 use crate::support::script::Story;
 use crate::support::storage::snapshot;
@@ -73,7 +75,7 @@ fn the_election_timeout_is_random_between_the_minimum_and_twice_that() {
     let story = Story::of("cluster 7");
     for node in story.cluster.nodes.values() {
         // when each has set its deadline
-        waits.push(node.replica.as_ref().expect("it runs").deadline().0 / 1_000_000);
+        waits.push(node.replica.as_ref().expect("the node is up").deadline().0 / 1_000_000);
     }
     // then all deadlines are between 400 and 800 ms, and most of them differ
     assert!(waits.iter().all(|wait| (400..=800).contains(wait)), "{waits:?}");
@@ -138,13 +140,14 @@ fn a_leader_only_appends() {
 }
 
 /// 3.5: a follower drops an append or a snapshot that contradicts what the same leader has sent
-/// before. It once replaced its entries, and then panicked because it committed removed ones.
+/// before. Regression: the follower used to replace its entries, and then panicked when it
+/// committed the removed entries.
 #[test]
 fn a_leader_that_changes_its_entries_is_ignored() {
     // given a follower with two entries of the leader of term 3
     let mut story = Story::of("node 1 term=3");
     story.forge(2, 1, 3, append((1, 1), vec![entry(2, 2), entry(3, 2)], 0));
-    // when that leader sends another entry, or a snapshot with another entry, for the same index
+    // when that leader sends a different entry for index 2, in an append or in a snapshot
     story.forge(2, 1, 3, append((1, 1), vec![entry(2, 3)], 3));
     let (meta, data) = snapshot(at(2, 3), &voters(&[1, 2, 3], &[], &[]), &[]);
     story.forge(2, 1, 3, Body::InstallSnapshot { meta, offset: 0, data });
@@ -158,7 +161,7 @@ fn an_append_without_its_predecessor_is_refused() {
     for prev in [(4, 1), (3, 2), (9, 1)] {
         // given a log of 1@1 2@1 3@1
         let mut story = Story::of("node 1 log=1,1,1 term=2");
-        // when it receives entries after one that it lacks or has with another term
+        // when it receives entries whose predecessor it lacks or has with a different term
         let output = story.forge(2, 1, 2, append(prev, vec![entry(prev.0 + 1, 2)], 0));
         // then they are refused
         assert!(output.contains(&format!("refuse {}", prev.0)), "{output}");
@@ -171,7 +174,7 @@ fn an_append_without_its_predecessor_is_refused() {
 fn conflicting_entries_are_deleted() {
     // given a follower with a tail of term 2
     let mut story = Story::of("node 1 log=1,1,2,2,2 term=3");
-    // when the leader of term 3 sends another entry for index 3
+    // when the leader of term 3 sends a different entry for index 3
     story.forge(2, 1, 3, append((2, 1), vec![entry(3, 3)], 0));
     // then all entries of term 2 are removed
     assert_eq!(story.log(1), [(1, 1), (2, 1), (3, 3)]);
@@ -196,7 +199,7 @@ fn figure_3_6_every_follower_is_repaired() {
     }
     // when the leader of the figure is elected in term 8 (a, b, e and f can vote for it)
     story.run("lead 1\nrun 1s");
-    // then all logs are equal to its own
+    // then every follower's log equals the leader's
     for follower in 2..=7 {
         assert_eq!(story.log(follower), story.log(1), "n{follower}");
     }
@@ -236,7 +239,7 @@ fn votes_go_to_logs_at_least_as_up_to_date() {
     }
 }
 
-/// 3.6.2: only entries of the leader's own term are committed by counting.
+/// 3.6.2: only entries of the leader's own term are committed by counting replicas.
 #[test]
 fn earlier_terms_are_committed_indirectly() {
     // given a new leader, and an entry of an earlier term on all nodes
@@ -280,8 +283,8 @@ fn answers_wait_for_stable_storage() {
     assert!(synced.contains("-> n2 vote granted") && synced.contains("ack 2"), "{synced}");
 }
 
-/// 3.10: leadership can be transferred to a certain node. The leader first brings it up to date,
-/// and refuses proposals meanwhile.
+/// 3.10: leadership can be transferred to a chosen node. The leader first brings that node up to
+/// date, and refuses proposals meanwhile.
 #[test]
 fn leadership_is_transferred() {
     // given a follower that has not synced the last entry
@@ -300,7 +303,7 @@ fn leadership_is_transferred() {
 /// 4.1: a membership is in force when it is appended, not when it is committed.
 #[test]
 fn a_membership_is_in_force_when_appended() {
-    // given a follower of three
+    // given a follower in a cluster of three
     let mut story = Story::of("node 1 term=1");
     // when an entry with five voters is appended
     let payload = Payload::Membership(voters(&[1, 2, 3, 4, 5], &[], &[]));
@@ -386,7 +389,7 @@ fn clients_find_the_leader() {
     // then it names the leader
     let refusal = ProposalRefusal::NotLeader { leader: Some(NodeId(1)) };
     assert_eq!(story.cluster.outcomes[&asked], Outcome::Refused(refusal));
-    // and a disconnected leader steps down, so that its clients look for another one
+    // and a disconnected leader steps down, so that its clients look for another leader
     story.run("cut 1\nrun 500ms");
     assert!(!story.leads(1));
 }

@@ -1,6 +1,7 @@
 //! Crashes at every point: the disk stops after each single operation, and any part of the unsynced
 //! changes may survive. Recovery must always return all acknowledged writes, and a second recovery
-//! must return the same as the first.
+//! must return the same as the first. "Pitfall N" refers to the table of known mistakes in
+//! `docs/raft.md`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use raft_core::storage::{Storage, WAL_DIR};
 use raft_core::types::Index;
 use raft_core::write::{SnapshotWrite, Write};
 
-/// Runs the steps once for each disk operation, stops the disk after it, and checks all possible
-/// crash images. Returns the names of the segments after a run without a crash, and the number of
-/// images.
+/// For each disk operation: runs the steps, stops the disk after that operation, and checks all
+/// crash images (the states that a power loss could leave). Returns the names of the segments after
+/// a run without a crash, and the number of images.
 fn crash_everywhere(steps: &[Step]) -> (Vec<String>, usize) {
     let whole = Run::execute(&formed(), steps);
     assert!(whole.error.is_none(), "the steps fail without a crash: {:?}", whole.error);
@@ -54,8 +55,8 @@ pub fn every_crash_point_of_plain_writes() {
     assert!(50 < images, "only {images} images");
 }
 
-/// An empty batch proves that the batch before it was synced. Without one, a restart rewrites the
-/// last segment.
+/// Crashes while a restart rewrites the last segment. A restart does so unless the log ends with an
+/// empty batch, which proves that the batch before it was synced.
 #[test]
 pub fn every_crash_point_of_a_rewritten_segment() {
     crash_everywhere(&[
@@ -82,7 +83,7 @@ pub fn every_crash_point_of_a_segment_roll() {
     assert_eq!(segments.len(), 4, "{segments:?}");
 }
 
-/// pitfall 44: a mark never refers to a snapshot that can be lost in a crash.
+/// pitfall 44: a mark (log record of a snapshot) never refers to a snapshot that a crash can lose.
 /// pitfall 46: removed segments are never needed by a later start.
 #[test]
 pub fn pitfall_44_pitfall_46_every_crash_point_of_snapshots_and_log_removal() {
@@ -100,8 +101,8 @@ pub fn pitfall_44_pitfall_46_every_crash_point_of_snapshots_and_log_removal() {
     assert_ne!(segments[0], "0000000001.log", "the first segment must be removed");
 }
 
-/// A snapshot of the leader arrives in chunks and replaces the log. The same batch has the entries
-/// after it.
+/// A snapshot of the leader arrives in chunks and replaces the log. The entries after the snapshot
+/// are written in the same batch as the last chunk.
 #[test]
 pub fn every_crash_point_of_an_installed_snapshot() {
     let (meta, body) = leader_snapshot(at(50, 4));
@@ -125,8 +126,8 @@ pub fn every_crash_point_of_an_installed_snapshot() {
     ]);
 }
 
-/// After a crash while the log of a new node is created, the node is either formed or can be formed
-/// again.
+/// After a crash while the log of a new node is created, the node is either formed (it has a log
+/// and a cluster id) or can be formed again.
 #[test]
 fn every_crash_point_of_forming() {
     let form = |disk: &SimulatedDisk| {
@@ -165,7 +166,7 @@ fn a_joining_node_begins_with_an_empty_log() {
     let disk = SimulatedDisk::default();
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     Storage::create(shared, &meta(), &options(1), Default::default()).expect("a new disk");
-    let (mut storage, recovered) = open(&disk.durable_image()).expect("it is formed");
+    let (mut storage, recovered) = open(&disk.durable_image()).expect("the log exists");
     assert_eq!(recovered, Default::default());
     storage.write(&[Write { entries: vec![first_entry()], ..write(1) }]).expect("a working log");
 }
@@ -191,8 +192,8 @@ pub fn pitfall_50_a_failed_sync_poisons() {
 }
 
 /// pitfall 51: after a failed sync, the bytes are still in the page cache. A restarted process can
-/// read them, but a later sync of the file does not write them. Recovery must make everything
-/// durable that it returns.
+/// read them, but a later sync of the file does not write them. Everything that recovery returns
+/// must be durable.
 #[test]
 pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
     let disk = formed();
@@ -207,7 +208,8 @@ pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
     assert_eq!(after, seen);
 }
 
-/// pitfall 51, if the sync of an empty batch failed.
+/// pitfall 51: after the sync of an empty batch failed, the entries that a restarted process writes
+/// after that batch survive a power loss.
 #[test]
 pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
     let disk = formed();
@@ -224,8 +226,8 @@ pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
     assert_eq!(after.entries.len(), 3);
 }
 
-/// pitfall 51, if the name of a new segment was not synced. The next start syncs it before it uses
-/// the segment.
+/// pitfall 51: if the directory sync for a new segment failed, the next start syncs the directory
+/// before using the segment.
 #[test]
 pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
     let disk = formed();
@@ -244,8 +246,8 @@ pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
     assert_eq!(after.entries.len(), 3);
 }
 
-/// pitfall 52: if a truncation fails, no more writes are accepted. After a restart it has happened
-/// completely or not at all.
+/// pitfall 52: if a truncation fails, no more writes are accepted. After a restart, the truncation
+/// has happened completely or not at all.
 #[test]
 pub fn pitfall_52_a_failed_truncation_stops_the_log() {
     let disk = formed();
@@ -307,7 +309,8 @@ pub fn no_space_refuses_and_resumes() {
     assert_eq!(model.compare(&recovered), Ok(()));
 }
 
-/// A full disk can refuse even a new name. The next segment, which exists already, is used later.
+/// On a full disk, even renaming the prepared next segment can fail. That segment is kept, and used
+/// when there is space again.
 #[test]
 fn a_segment_that_cannot_be_renamed_yet_is_kept() {
     let disk = formed();
@@ -402,8 +405,8 @@ fn a_damaged_snapshot_is_not_installed() {
     assert_eq!(meta().cluster, Some(CLUSTER));
 }
 
-/// A node finishes its own snapshot after it has installed a newer one of the leader. The older one
-/// must not be marked, because the log after it is gone.
+/// A node finishes its own snapshot after it has installed a newer one of the leader. The older
+/// snapshot must not be recorded in the log, because the entries after it are gone.
 #[test]
 fn an_outdated_snapshot_is_not_marked() {
     let disk = formed();

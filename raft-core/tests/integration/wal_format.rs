@@ -1,5 +1,6 @@
 //! The exact bytes of the log, which every later version must be able to read. If one of these
-//! tests fails, the format has changed. Then it needs a new format number, not new golden bytes.
+//! tests fails, the format has changed. Increase the format number in that case; do not just update
+//! the golden bytes.
 
 use crate::wal_support::{
     CLUSTER, NODE, at, entries, first_entry, formed, leader_snapshot, open, term, write,
@@ -76,7 +77,7 @@ fn golden_batch() {
     let golden = [
         "42544348 3032eeb8 09000000 00000000", // "BTCH", CRC, sequence
         "6b000000 00000000 02000000 00000000", // length, records, zero sectors
-        "efbeadde 00000000",                   // the batch before
+        "efbeadde 00000000",                   // CRC of the previous batch
         "02020000 73099419 05000000 00000000", // entry, a command, CRC, index
         "02000000 00000000 03000000 d5f64e6d", // term, length, CRC
         "616263",                              // "abc"
@@ -114,8 +115,8 @@ fn kinds(batch: &[Record<Vec<u8>>]) -> Vec<RecordKind> {
     batch.iter().map(|record| record.kind).collect()
 }
 
-/// pitfall 34: a new term is written in the same batch as the entries of that term, and before
-/// them.
+/// pitfall 34 (see `docs/raft.md`): a new term is written in the same batch as the entries of that
+/// term, and before them.
 #[test]
 fn pitfall_34_terms_stand_before_their_entries() {
     let disk = formed();
@@ -152,8 +153,8 @@ fn pitfall_34_terms_stand_before_their_entries() {
     assert_eq!(first_entry().position, at(1, 1));
 }
 
-/// The header has the number of sectors whose content is zero, so that they are not considered
-/// missing.
+/// The batch header counts the all-zero sectors, so that recovery does not mistake them for sectors
+/// that were never written.
 #[test]
 fn zero_sectors_are_counted() {
     let zeroes = Record {

@@ -1,4 +1,5 @@
-//! Compares the log with a model, with random writes, truncations, snapshots, restarts and crashes.
+//! Runs random writes, truncations, snapshots, restarts and crashes, and compares the recovered log
+//! with a model.
 
 use crate::wal_support::{
     Model, at, entry, formed, formed_model, leader_snapshot, membership, open, write,
@@ -11,7 +12,7 @@ use raft_core::write::{SnapshotWrite, Write};
 
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Writes a batch of this many writes, each with this many entries of this length.
+    /// Writes one batch of `writes` writes, each with `entries` entries of `length` bytes.
     Append { writes: u64, entries: u64, length: usize },
     /// Writes a higher term and entries of that term.
     NewTerm { entries: u64 },
@@ -19,7 +20,7 @@ pub enum Action {
     Cut { entries: u64 },
     /// Takes a snapshot this many entries before the end of the log.
     Snapshot { below: u64 },
-    /// Installs a snapshot of the leader that ends this many entries after the log.
+    /// Installs a snapshot from the leader that ends `above` entries past the end of the log.
     Install { above: u64 },
     /// Writes an empty batch, as an idle node does.
     Idle,

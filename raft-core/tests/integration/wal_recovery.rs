@@ -1,5 +1,6 @@
 //! How recovery handles each case in the table of `docs/disk-format.md`: a torn write at the end of
-//! the log is removed. Anything else that is invalid is reported as damage, and changes nothing.
+//! the log is removed. Anything else that is invalid is reported as damage, and the disk is left
+//! unchanged. "Pitfall N" refers to the table of known mistakes in `docs/raft.md`.
 
 use std::ops::Range;
 
@@ -29,8 +30,8 @@ fn after(steps: &[Step]) -> (SimulatedDisk, Model) {
     (run.disk, run.acknowledged)
 }
 
-/// A log whose last batch has three entries of `length` bytes. No later batch proves that it was
-/// synced.
+/// A log whose last batch has three entries of `length` bytes. No later batch proves that this
+/// batch was synced.
 fn one_batch(length: usize) -> (SimulatedDisk, Model) {
     after(&[Step::Write(vec![entries(1, 1, 2, 4, length)])])
 }
@@ -99,18 +100,19 @@ pub fn pitfall_49_an_invalid_batch_with_another_behind_it_is_damage() {
     let found = assert_damage(&disk, FIRST);
     assert!((offset..offset + header.length).contains(&found), "{found} is not in the batch");
 
-    // The same if one of its sectors is zero, as if it was never written.
+    // Damage is also reported if one sector of the batch is zero, as if never written.
     let (disk, _) = three_batches();
     zero(&disk, FIRST, offset + SECTOR as u64..offset + 2 * SECTOR as u64);
     assert_damage(&disk, FIRST);
 
-    // The same if the whole batch is zero.
+    // Damage is also reported if the whole batch is zero.
     let (disk, _) = three_batches();
     zero(&disk, FIRST, offset..offset + header.extent());
     assert_eq!(assert_damage(&disk, FIRST), offset);
 }
 
-/// A segment seems to end early, cleanly or with a torn write, but the next one is in use.
+/// Recovery reports damage if a segment seems to end early, cleanly or with a torn write, although
+/// the next segment is in use.
 #[test]
 pub fn an_end_before_a_segment_in_use_is_damage() {
     let whole = several_segments().0;
@@ -205,7 +207,7 @@ pub fn bytes_between_batches_are_damage() {
 #[test]
 pub fn missing_segments_are_damage() {
     let remove = |disk: &SimulatedDisk, path: &str| disk.remove(path).expect("the file exists");
-    // The last segment, although the one before it is closed.
+    // The last segment is missing, although the segment before it is closed.
     let (disk, _) = several_segments();
     let names = disk.list(WAL_DIR).expect("the folder is there");
     assert!(3 <= names.len(), "{names:?}");
@@ -213,17 +215,17 @@ pub fn missing_segments_are_damage() {
     remove(&disk, &format!("{WAL_DIR}/{last}"));
     assert_damage(&disk, &format!("{WAL_DIR}/{before}"));
 
-    // A segment in the middle.
+    // A segment in the middle is missing.
     let (disk, _) = several_segments();
     remove(&disk, SECOND);
     assert_damage(&disk, WAL_DIR);
 
-    // The first segment.
+    // The first segment is missing.
     let (disk, _) = several_segments();
     remove(&disk, FIRST);
     assert_damage(&disk, WAL_DIR);
 
-    // The only segment.
+    // The only segment is missing.
     let (disk, _) = one_batch(10);
     remove(&disk, FIRST);
     assert_damage(&disk, WAL_DIR);
@@ -258,14 +260,14 @@ pub fn foreign_segments_are_refused() {
     assert!(matches!(error, StorageError::ForeignNode { found: NODE, .. }), "{error}");
     let error = open_as(NODE, ClusterId(1));
     assert!(matches!(error, StorageError::ForeignCluster { found: CLUSTER, .. }), "{error}");
-    // A segment of this node with the name of another one.
+    // A segment of this node, stored under the file name of a different segment.
     let (disk, _) = several_segments();
     put(&disk, SECOND, &contents(&disk, FIRST));
     assert_damage(&disk, SECOND);
 }
 
-/// A segment from another log of the same node, with the right number. Its batches do not continue
-/// those of the segment before.
+/// A segment from another log of the same node is reported as damage even if its number is right,
+/// because its batches do not continue the previous segment.
 #[test]
 pub fn a_segment_of_another_log_is_damage() {
     let log = |length: usize| {
@@ -364,8 +366,9 @@ pub fn if_the_newest_snapshot_is_damaged_the_older_one_is_used() {
     assert_eq!(without_snapshot.compare(&recovered(&disk)), Ok(()));
 }
 
-/// The newest snapshot is damaged, and is removed when the next one is written. Its mark is still
-/// in the log at the next start, but does not count: the older snapshot is kept to fall back to.
+/// The newest snapshot is damaged, and is removed when the next snapshot is written. Its mark (the
+/// log record that names it) is still there at the next start, but is ignored: the older snapshot
+/// is kept as the fallback.
 #[test]
 fn a_removed_snapshot_is_not_the_one_to_fall_back_to() {
     let (disk, _) = two_snapshots();
@@ -407,7 +410,7 @@ pub fn a_damaged_snapshot_is_damage_if_the_log_before_it_is_gone() {
 }
 
 /// pitfall 46: the older snapshot can still be used after segments were removed. Its mark is copied
-/// to later segments, and the entries after it are kept.
+/// to later segments, and the entries after the snapshot are kept.
 #[test]
 pub fn pitfall_46_the_older_snapshot_can_be_used_after_segments_were_removed() {
     let (disk, model) = after(&[
@@ -429,7 +432,7 @@ pub fn pitfall_46_the_older_snapshot_can_be_used_after_segments_were_removed() {
 #[test]
 pub fn a_snapshot_without_a_mark_is_removed() {
     let (disk, model) = two_snapshots();
-    let (storage, _) = open(&disk).expect("whole");
+    let (storage, _) = open(&disk).expect("the disk is undamaged");
     let mut writer = storage
         .snapshots()
         .writer(at(8, 1), &crate::wal_support::membership())

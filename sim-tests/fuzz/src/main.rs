@@ -1,4 +1,5 @@
-//! libFuzzer with the targets in `targets`. `FUZZ_TARGET` names the target; `run` sets it.
+//! The libFuzzer entry point. The environment variable `FUZZ_TARGET`, which the script
+//! `sim-tests/fuzz/run` sets, selects one of the functions in `targets`.
 
 #![no_main]
 

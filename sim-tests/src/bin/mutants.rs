@@ -1,8 +1,9 @@
 //! `cargo mutants-run`: counts the seeds that the simulation needs to find planted bugs.
 //!
-//! Each patch in `sim-tests/mutants` plants one bug. It is applied to a copy of the workspace,
-//! which is built, and seeds run until one fails. Then the patch is reverted. The workspace itself
-//! is not changed. All mutants share one target folder.
+//! Each patch in `sim-tests/mutants` plants one bug. The patch is applied to a copy of the
+//! workspace, the copy is built, and the simulation runs with one seed after another until a run
+//! fails. Then the patch is reverted. The workspace itself is not changed. All mutants share one
+//! target folder.
 #![expect(clippy::disallowed_methods, reason = "builds and runs are limited in real time")]
 
 use std::fs;
@@ -45,7 +46,7 @@ fn main() -> ExitCode {
 struct Mutant {
     /// Such as `M7`.
     name: String,
-    /// What is wrong.
+    /// A description of the bug.
     what: String,
     patch: PathBuf,
 }
@@ -117,7 +118,7 @@ fn run_mutant(
 ) -> io::Result<Result<(String, u64), String>> {
     let apply = |options: &[&str]| {
         let mut command = Command::new("git");
-        // The copy is not a repository. Without this, git would use the one of the workspace.
+        // The copy is not a repository. Keep git from finding the workspace's repository.
         command.env("GIT_CEILING_DIRECTORIES", work);
         command.arg("apply").args(options).arg(patch).current_dir(tree).status()
     };
@@ -150,8 +151,8 @@ fn run_mutant(
     Ok(caught)
 }
 
-/// Finds lines such as `seed 7: I6 is broken after 1.5 s`. Returns the rule of the lowest seed, and
-/// how many seeds were needed to reach it.
+/// Finds lines such as `seed 7: I6 is broken after 1.5 s`. Returns the rule that the lowest failing
+/// seed broke, and the number of seeds up to and including that seed.
 fn first_failure(output: &str, from: u64) -> Option<(String, u64)> {
     let failures = output.lines().filter_map(|line| {
         let (seed, rest) = line.strip_prefix("seed ")?.split_once(": ")?;
@@ -191,8 +192,8 @@ mod tests {
     #[test]
     fn an_unknown_mutant_is_an_error() {
         let chosen = |name: &str| choose(mutants(), &[name.to_owned()]);
-        assert_eq!(chosen("M7").expect("it exists").len(), 1);
-        let error = chosen("M07").err().expect("it is called M7");
+        assert_eq!(chosen("M7").expect("M7 exists").len(), 1);
+        let error = chosen("M07").err().expect("the name is M7, not M07");
         assert_eq!(error.to_string(), "there is no mutant M07");
     }
 

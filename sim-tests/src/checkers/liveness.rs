@@ -1,14 +1,15 @@
 //! Checks that a cluster serves again after the faults, and continues to serve.
 //!
-//! After the faults, the links within a quorum are good, but one node outside may still campaign.
-//! Four conditions then have to become true in this order, each within its time limit ([`Bounds`]):
+//! After the faults, the links within a quorum are good, but one node outside the quorum may still
+//! campaign. Four conditions then have to become true in this order, each within its time limit
+//! ([`Bounds`]):
 //!
 //! 1. The quorum follows one leader.
 //! 2. A write that began after the faults succeeds, and then a read.
 //! 3. All open requests have ended, and all nodes of the quorum hold the same log.
 //! 4. The leader is not replaced.
 //!
-//! The world calls [`Liveness::check`] regularly.
+//! The simulator calls [`Liveness::check`] regularly.
 
 use std::fmt;
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub struct Bounds {
     pub stable: Duration,
 }
 
-/// The wait for a cluster to become live.
+/// Tracks which of the conditions a cluster has met since the faults ended.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     faults_ended: Time,
@@ -82,7 +83,7 @@ pub enum NotLive {
 }
 
 impl Liveness {
-    /// Begins the wait. The faults ended at this time.
+    /// Starts tracking. The time limits count from `faults_ended`.
     pub fn begin(faults_ended: Time, bounds: Bounds) -> Liveness {
         Liveness {
             faults_ended,
@@ -94,12 +95,12 @@ impl Liveness {
         }
     }
 
-    /// The probe to send next: a write until one has succeeded, then a read.
+    /// The probe (test request) to send next: a write until one has succeeded, then a read.
     pub fn next_probe(&self) -> OpKind {
         if self.has_written { OpKind::Get } else { OpKind::Put }
     }
 
-    /// The last probe has succeeded.
+    /// Records that the last probe has succeeded.
     pub fn note_answer(&mut self) {
         self.has_read |= self.has_written;
         self.has_written = true;
@@ -109,7 +110,7 @@ impl Liveness {
         self.has_written && self.has_read
     }
 
-    /// Checks the conditions. `status` is that of the cluster now.
+    /// Checks the conditions. `status` is the current state of the cluster.
     pub fn check(&mut self, now: Time, status: ClusterStatus) -> Progress {
         let Bounds { leads, serves, settles, stable } = self.bounds;
         self.has_led |= status.has_leader;

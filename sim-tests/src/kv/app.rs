@@ -38,8 +38,8 @@ impl App for Kv {
         SharedStore::new()
     }
 
-    /// `op.size` also decides between the variants of a request. Unlike the id, it is the same for
-    /// all pages of a list.
+    /// `op.size` also decides between the variants of a request. Unlike `id`, the size is the same
+    /// for all pages of a list.
     fn request(op: &ClientOp, id: OpId, last: Option<&KvResult>) -> Request {
         let key = key_name(op.key);
         let value = || {
@@ -97,7 +97,7 @@ impl App for Kv {
             }
             OpKind::Lease => lease_request(op, value()),
         };
-        // The lowest bits of the size choose the kind of request.
+        // Divide by 8, because the lowest bits of the size already choose the kind of request.
         let is_repeatable = (op.size / 8).is_multiple_of(4);
         request.with_retry_key(is_repeatable.then(|| Bytes::from(id.to_string())))
     }
@@ -107,7 +107,7 @@ impl App for Kv {
     }
 
     fn digest_reply(reply: &Reply) -> u64 {
-        // Each kind of reply begins with a different number.
+        // Each kind of reply uses a different constant, so that the digests differ.
         let mix = |a: u64, b: u64| (a ^ b).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23);
         match reply {
             Reply::Transaction(result) => {
@@ -195,9 +195,9 @@ impl App for Kv {
 
 /// How long answers are kept for retries: longer than any client repeats a request.
 ///
-/// A client makes four attempts. Each takes up to 8.5 s, and six syncs longer on slow disks. The
-/// last one may arrive while a process is paused for 30 s, and the leader's clock may run 10 % too
-/// fast.
+/// A client makes four attempts. Each takes up to 8.5 s, plus the time of six syncs on a slow disk.
+/// The last attempt may arrive while a process is paused for 30 s, and the leader's clock may run
+/// 10 % too fast.
 fn answers_kept_for(plan: &Plan) -> Duration {
     Duration::from_secs(75) + plan.disk.sync_max * 30
 }
@@ -243,7 +243,7 @@ fn transaction(
                 otherwise: read_both,
             }
         }
-        // Deletes all keys that begin with this one (for k1 also k10 to k19), and writes it again.
+        // Deletes all keys with `key` as prefix (for k1 also k10 to k19), and writes `key` again.
         _ => {
             let all = KeyRange::with_prefix(&key);
             let put = Operation::Put { key: key.clone(), value };
@@ -254,8 +254,8 @@ fn transaction(
 }
 
 /// A request about one of a few leases, or a write of a key that expires. No other requests use
-/// these keys, because checker B does not know that keys can expire. Their tag gives all of them to
-/// one cluster.
+/// these keys, because the checker in `black_box.rs` does not know that keys can expire. The hash
+/// tag `{t}` puts all these keys in the same cluster.
 fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     let key = Bytes::from(format!("{{t}}{}", op.key % 8));
     let id = u64::from(op.key % 4) + 1;
@@ -275,7 +275,7 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
             let range = KeyRange::with_prefix(b"{t}");
             let list = ListQuery { range, limit: 10, ..ListQuery::default() };
             let mut then = vec![Operation::Put { key: key.clone(), value }];
-            // A put alone takes the key from its lease.
+            // A put without `Expire` detaches the key from its lease.
             if !op.size.is_multiple_of(5) {
                 then.push(Operation::Expire { key, expiry });
             }
@@ -296,7 +296,8 @@ fn last_revision(last: &KvResult) -> Option<u64> {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
         Answer::Put { revision, .. } => Some(*revision),
         Answer::ConditionFailed { current, .. } => *current,
-        // A transaction of this workload writes its key, or only reads and begins with its key.
+        // A transaction of this workload writes its key, or else only reads, starting with that
+        // key.
         Answer::Transaction(result) => {
             let is_put = |it: &OperationResult| matches!(it, OperationResult::Put { .. });
             match result.operations.first()? {
@@ -332,10 +333,10 @@ pub(super) fn owner(map: &ShardMap, key: &[u8]) -> Cluster {
 }
 
 fn member_id(cluster: Cluster) -> MemberId {
-    MemberId::new(cluster.to_string()).expect("letters and a digit")
+    MemberId::new(cluster.to_string()).expect("a cluster's name is a valid member id")
 }
 
-/// The service's own request handling.
+/// Adapts the daemon's request handling (`kv_service::call::Call`) to the simulation.
 pub struct KvCall(call::Call);
 
 impl Call<Kv> for KvCall {
@@ -395,7 +396,8 @@ mod tests {
     use super::*;
     use crate::plan::generate;
 
-    /// Otherwise a write that is repeated late would be carried out twice.
+    /// Stored answers outlive a client's last retry. Otherwise a late retry of a write would be
+    /// applied twice.
     #[test]
     fn answers_are_kept_for_longer_than_a_request_is_repeated() {
         for plan in (0..300).map(generate) {
@@ -405,7 +407,8 @@ mod tests {
         }
     }
 
-    /// This transaction reads its key, deletes it, and writes it again.
+    /// If a transaction reads its key, deletes it and writes it again, `last_revision` returns the
+    /// revision of the write, not the revision that was read.
     #[test]
     fn the_last_revision_is_that_of_the_own_write() {
         let record = Record {

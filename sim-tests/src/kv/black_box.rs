@@ -1,11 +1,11 @@
-//! Checker B: is there an order of the operations that explains all answers? It knows only requests
-//! and answers.
+//! The black-box linearizability checker ("checker B"): searches for an order of the operations
+//! that explains all answers. It sees only requests and answers, not the log.
 //!
 //! Operations on different keys do not depend on each other, so each group of connected keys is
 //! searched separately (linearizability is compositional: Herlihy & Wing 1990). The search covers
 //! answered linearizable reads of a key, answered writes, and writes with an unknown outcome.
 //! Failed reads and refused writes do not matter. Leases, lists, transactions with lists, and reads
-//! that may be stale are left to checker A.
+//! that may be stale are left to checker A (`white_box.rs`), which replays the log.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,8 +47,9 @@ pub struct SearchInput {
 /// Searches for a valid order of the operations of each group of keys. A search that needs more
 /// than `steps_max` steps is an error.
 ///
-/// The order in `try_first` is tried before others. It may be empty or wrong: it changes only the
-/// number of steps. Without it, a search can be too long if many writes have an unknown outcome.
+/// The order in `try_first` is tried before others. `try_first` may be empty or wrong: it affects
+/// only the number of steps. Without it, a search can take too long if many writes have an unknown
+/// outcome.
 pub fn check(
     history: &History,
     try_first: &[OpId],
@@ -74,7 +75,7 @@ pub fn search_inputs(history: &History) -> Result<Vec<SearchInput>, Inconsistenc
 /// Keys that are connected because an operation uses several of them, and all operations on these
 /// keys in the order in which they began.
 struct Group<'a> {
-    /// The number of each key.
+    /// The index by which the model refers to each key.
     keys: BTreeMap<Bytes, usize>,
     operations: Vec<Member<'a>>,
 }
@@ -116,8 +117,8 @@ fn groups(history: &History) -> Vec<Group<'_>> {
     let mut members = Vec::new();
     for operation in history.operations().iter().filter(takes_part) {
         let Some(action) = Action::of(&operation.request, &all_keys) else { continue };
-        // No cluster carries out a transaction over keys of several clusters. It would connect keys
-        // whose revisions have nothing to do with each other.
+        // No cluster carries out a transaction over keys of several clusters. Leave such a
+        // transaction out: it would connect keys whose revisions are unrelated.
         let owners: BTreeSet<Cluster> =
             action.keys().iter().filter_map(|key| clusters.get(key).copied()).collect();
         if operation.answered().is_some() || owners.len() <= 1 {
@@ -164,8 +165,8 @@ fn clusters_of_keys(history: &History) -> BTreeMap<Bytes, Cluster> {
 }
 
 impl Action {
-    /// `None` for a request that is left to checker A. `all_keys` are those that can exist, to
-    /// replace a range by its keys.
+    /// Returns `None` for a request that is left to checker A. `all_keys` lists every key that can
+    /// exist, and is used to expand a range into single keys.
     fn of(request: &Request, all_keys: &BTreeSet<Bytes>) -> Option<Action> {
         let (key, condition, change) = match request {
             Request::Get { key, .. } => return Some(Action::Get(key.clone())),
@@ -223,7 +224,7 @@ impl Action {
         })
     }
 
-    /// The keys that it reads or writes.
+    /// The keys that this action reads or writes.
     fn keys(&self) -> Vec<Bytes> {
         let Action::Write { compares, then, otherwise } = self else {
             let Action::Get(key) = self else { unreachable!("there are two kinds") };
@@ -276,7 +277,8 @@ fn connect<K: Ord>(sets: &[Vec<K>]) -> Vec<usize> {
 }
 
 impl Group<'_> {
-    /// The operations as the search takes them. Those with a position are tried in that order.
+    /// Converts the group's operations to the input of the search. Operations listed in `positions`
+    /// are tried in that order.
     fn search_input(&self, positions: &BTreeMap<OpId, u64>) -> Result<SearchInput, Inconsistency> {
         let read_values = ReadValues::of(self);
         let call = |member: &Member<'_>| {
@@ -377,7 +379,8 @@ impl Group<'_> {
     }
 }
 
-/// The results of a transaction as the model has them. `None` if they are not of these steps.
+/// Converts the results of a transaction to the model's type. Returns `None` if the results do not
+/// match `changes`.
 fn results(
     changes: &[Change],
     results: &[request::OperationResult],
@@ -412,9 +415,9 @@ struct ReadValues {
 #[derive(Clone, Copy)]
 struct ReadValue {
     number: Value,
-    /// The revision that was returned with it.
+    /// The revision that was returned with the value.
     revision: u64,
-    /// When the first read that returned it ended.
+    /// The earliest end of a read that returned the value.
     end: u64,
 }
 
@@ -475,8 +478,8 @@ impl ReadValues {
         }
     }
 
-    /// The read that proves that a write without an answer took effect, if there is one. It
-    /// returned a value that only this write wrote, and ended after the write began.
+    /// The read that proves that a write without an answer took effect, if there is one. Such a
+    /// read returned a value that only this write wrote, and ended after the write began.
     fn proof_of(&self, member: &Member<'_>) -> Option<ReadValue> {
         let Action::Write { then, otherwise, .. } = &member.action else { return None };
         if otherwise.iter().any(|change| matches!(change, Change::Put { .. })) {
@@ -493,8 +496,8 @@ impl ReadValues {
     }
 }
 
-/// The hint for a write without an end. Such writes are tried last, and those with strict
-/// conditions before the others, which fit into more positions of the order.
+/// The search priority (lowest first) of a write that never ended. Such writes are tried last.
+/// Among them, writes with strict conditions come first, because they fit into fewer positions.
 fn hint_without_end(op: &Op) -> u64 {
     let Op::Write { compares, .. } = op else {
         return u64::MAX;

@@ -6,14 +6,14 @@
 
 use super::linearizability::{Call, Model};
 
-/// Whether some order of the calls explains every answer. The time grows with the factorial of
-/// their number.
+/// Whether some order of the calls explains every answer. The running time is factorial in the
+/// number of calls.
 pub fn is_linearizable<M: Model>(model: &M, calls: &[Call<M::Op>]) -> bool {
     can_be_completed(model, calls, &mut vec![false; calls.len()], &model.initial())
 }
 
-/// Whether an order of the calls in `used`, which leads to `state`, can be extended to all calls
-/// that ended.
+/// Whether the order built so far can be extended to include all calls that ended. `used` marks the
+/// calls already in the order, and `state` is the state after those calls.
 fn can_be_completed<M: Model>(
     model: &M,
     calls: &[Call<M::Op>],

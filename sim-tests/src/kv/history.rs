@@ -1,7 +1,7 @@
 //! The history of a run: the requests of clients with their answers, and the commands in the log.
 //!
-//! All of them are recorded in the order in which they happen. That order decides what happened
-//! before what, because several events may have the same virtual time.
+//! Events are numbered in the order in which they happen. The checkers compare these numbers
+//! instead of times, because several events may have the same virtual time.
 
 use std::fmt;
 
@@ -32,7 +32,7 @@ pub struct Operation {
     pub client: u32,
     pub request: Request,
     pub begin: Timestamp,
-    /// When the client learned how it ended; `None` while the request is open.
+    /// When the client learned the result; `None` while the request is open.
     pub end: Option<Timestamp>,
     pub ending: Ending,
     /// The newest state in any answer before the operation began. A linearizable operation must not
@@ -43,7 +43,7 @@ pub struct Operation {
 /// When something was recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timestamp {
-    /// Its number among all events of the history.
+    /// The sequence number of the event in the history.
     pub order: u64,
     /// The virtual time. Only error messages use it.
     pub time: Time,
@@ -52,7 +52,7 @@ pub struct Timestamp {
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It has not ended. A write may take effect now, later or never.
+    /// The operation has not ended. A write may take effect now, later or never.
     Open,
     Answered {
         answer: Answer,
@@ -61,7 +61,7 @@ pub enum Ending {
         /// not learn it.
         at: LogIndex,
     },
-    /// It failed. For a write the outcome says whether it may still take effect.
+    /// The operation failed. For a write, `outcome` says whether the write may still take effect.
     Failed {
         /// The outcome in the answer; [`Outcome::Unknown`] without an answer, `None` for a read.
         outcome: Option<Outcome>,
@@ -117,7 +117,7 @@ impl History {
         id
     }
 
-    /// An operation ends. This may happen only once.
+    /// Records the end of an operation. Each operation may end only once.
     pub fn end(&mut self, now: Time, id: OpId, ending: Ending) {
         let end = self.next_timestamp(now);
         let operation = &mut self.operations[id.0 as usize];
@@ -132,7 +132,8 @@ impl History {
         }
     }
 
-    /// The same history with another ending of one operation, to test that a checker notices it.
+    /// A copy of the history in which one operation ends differently, to test that a checker
+    /// notices the change.
     #[must_use]
     pub fn with_ending(&self, id: OpId, ending: Ending) -> History {
         let mut other = self.clone();
@@ -161,7 +162,8 @@ impl History {
         &self.operations[id.0 as usize]
     }
 
-    /// All applied commands. Those of one cluster are in log order, and other entries leave gaps.
+    /// All applied commands. The commands of each cluster are in log order. Their indexes have gaps
+    /// where the log has other entries, such as membership changes.
     pub fn log(&self) -> &[LoggedCommand] {
         &self.log
     }
@@ -181,7 +183,7 @@ impl Operation {
         }
     }
 
-    /// Whether it is a write without an answer that may have taken effect, or still may.
+    /// Whether this is an unanswered write that may have taken effect, or still may.
     pub fn may_take_effect(&self) -> bool {
         let is_unknown = match self.ending {
             Ending::Open => true,
@@ -191,7 +193,7 @@ impl Operation {
         self.request.is_write() && is_unknown
     }
 
-    /// Whether it has to be linearizable. This holds for all writes, and for reads of that level.
+    /// Whether the operation has to be linearizable: all but the reads that allow stale data.
     pub fn is_linearizable(&self) -> bool {
         match &self.request {
             Request::Get { level, .. } | Request::List { level, .. } => {

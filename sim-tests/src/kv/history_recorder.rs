@@ -26,7 +26,7 @@ pub struct HistoryRecorder {
     history: History,
     watches: Watches,
     /// Which cluster owns which keys, in a plan with several clusters. `None` until the first
-    /// command.
+    /// command is applied.
     map: Option<ShardMap>,
 }
 
@@ -93,8 +93,8 @@ impl Observer<Kv> for HistoryRecorder {
     }
 }
 
-/// Whether the store of this cluster carries out the command. It refuses commands for keys of other
-/// clusters.
+/// Whether the store of this cluster carries out the command. A store refuses commands for keys
+/// that other clusters own.
 fn is_carried_out(map: &ShardMap, cluster: Cluster, command: &Bytes) -> bool {
     let command = match LogCommand::decode(command) {
         Ok(LogCommand::Once { command, .. }) => *command,

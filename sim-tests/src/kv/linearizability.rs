@@ -6,16 +6,18 @@
 //! backtracks. It remembers every pair of (set of operations, state) that it has reached, because a
 //! second visit would have the same result (Lowe 2017).
 //!
-//! A call without an end has an unknown outcome: it may take effect at any time after it began,
-//! or never. Such calls can make a search very long, so:
+//! A call without an end has an unknown outcome: it may take effect at any time after it began, or
+//! never. Such calls can make a search very long, so the search takes these shortcuts:
 //!
 //! - A call without an end is never tried if it changes nothing.
 //! - Of several equal calls without an end, only the first is tried: they are interchangeable.
-//! - An order is abandoned if an earlier one had the same ended calls, the same state, and at most
-//!   the same calls without an end: the earlier one had at least as many ways to continue.
-//! - An order is abandoned as soon as a call that has begun is too late ([`Model::is_too_late`]).
-//! - If an ended read is possible and does not narrow the state, no other call is tried at that
-//!   position: in any valid order, the read can be moved there.
+//! - An order is abandoned if an order tried earlier reached the same state with the same ended
+//!   calls and a subset of the calls without an end. That order had at least as many ways to
+//!   continue.
+//! - An order is abandoned as soon as a pending call can no longer get its recorded answer
+//!   ([`Model::is_too_late`]).
+//! - If an ended read can come next and leaves the model's state unchanged, no other call is tried
+//!   at that position: in any valid order, the read can be moved there.
 //! - Calls are tried in the order of [`Call::hint`].
 //!
 //! The search is limited by a number of steps and not by time, so its result depends only on the
@@ -36,8 +38,8 @@ pub trait Model {
     fn initial(&self) -> Self::State;
 
     /// Adds to `next` every state that the operation with its answer may lead to from this state.
-    /// Adds none if it cannot have had that answer here. An operation without an answer leads to
-    /// the states that any answer would.
+    /// Adds none if that answer is impossible in this state. An operation without an answer leads
+    /// to the states that any answer would.
     fn step(&self, state: &Self::State, op: &Self::Op, next: &mut Vec<Self::State>);
 
     /// Whether the operation changes nothing in any state. Its answer may still exclude some
@@ -55,7 +57,7 @@ pub trait Model {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<Op> {
     pub op: Op,
-    /// When it began. Any clock will do that advances whenever a call begins or ends.
+    /// When it began. Any clock will do, as long as it advances whenever a call begins or ends.
     pub begin: u64,
     /// When it ended. `None` if its outcome is unknown: it may take effect at any time after it
     /// began, or never.
@@ -71,7 +73,7 @@ pub struct SearchResult {
     pub verdict: Verdict,
     /// The valid order, or the longest partial one.
     pub order: Vec<usize>,
-    /// The ended calls that could come next by time after a partial order.
+    /// The ended calls whose times allow them to come next after the partial `order`.
     pub stuck: Vec<usize>,
     /// How many steps of the model the search took.
     pub steps: u64,
@@ -111,7 +113,7 @@ struct Search<'a, M: Model> {
     steps: u64,
     /// The longest order that could not be continued.
     longest: Vec<usize>,
-    /// The ended calls that could come next by time after `longest`.
+    /// The ended calls whose times allow them to come next after `longest`.
     stuck: Vec<usize>,
 }
 
@@ -217,8 +219,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.positions.push(Position { state, candidates, trying: None, next: Vec::new() });
     }
 
-    /// Fills the last position with a call that leads to an unvisited pair. Returns the state after
-    /// it, or `None` if no such call is left.
+    /// Fills the last position with a call that leads to a pair that is not in `visited`. Returns
+    /// the state after that call, or `None` if no such call is left.
     fn fill_position(&mut self) -> Option<M::State> {
         let position = self.positions.last_mut().expect("there is a position to fill");
         loop {
@@ -322,7 +324,7 @@ impl Waiting {
                 events.push(event(end, at, true));
             }
         }
-        // At the same time, begins come first: such calls count as overlapping.
+        // At equal times, starts sort before ends, so that the calls count as overlapping.
         events[1..].sort_by_key(|it| (it.time, it.is_end));
 
         let mut of_call = vec![(SENTINEL, SENTINEL); calls.len()];
@@ -392,7 +394,7 @@ fn groups_of_equals<Op: PartialEq>(calls: &[Call<Op>]) -> Vec<Vec<usize>> {
     groups
 }
 
-/// The hash of a call. The hash of a set is the XOR of those of its calls. A collision within a
+/// The hash of a call. The hash of a set of calls is the XOR of their hashes. A collision within a
 /// search has a probability below 2^-80, and could only make the search miss a valid order.
 fn hash_of(call: usize) -> u128 {
     let mut rng = Rng::new(call as u64);

@@ -11,13 +11,13 @@
 //!   [`brute_force`].
 //! - [`values`] checks rule I16: no read returns a value that nobody wrote.
 //!
-//! `watches` follows the changes of some keys during the run, and compares them with the log (rule
-//! I24).
+//! The module `watches` runs a few watches during the run, and checks against the log that they
+//! return every change once and in order (rule I24).
 //!
 //! A and B share no code except the history, so that a mistake in one of them is noticed. B tries
 //! the order that A found first. That makes its search short, but B accepts only an order that
-//! explains every answer. B does not check lists and reads that may be stale. The checkers use the
-//! store's code to decode commands, but not to execute them, and no clock.
+//! explains every answer. B checks neither lists nor stale reads. The checkers use the store's code
+//! to decode commands, but not to execute them. They read no clock.
 #![expect(missing_docs, reason = "apart from `Kv`, this is public only for the tests of the crate")]
 
 mod app;
@@ -50,12 +50,12 @@ pub struct Inconsistency {
     pub operations: Vec<OpId>,
 }
 
-/// Runs all checkers, even if one has already found an error: if only A or only B finds one, the
-/// checker itself may be wrong. Returns the size of the searches of checker B.
+/// Runs all checkers, even after one has failed: if checkers A and B disagree, the bug may be in a
+/// checker. Returns statistics about the searches of checker B.
 ///
 /// # Errors
 ///
-/// The error of each checker that found one.
+/// One error for each checker that failed.
 pub fn check_all(history: &History) -> Result<black_box::SearchStats, Vec<Inconsistency>> {
     let replayed = white_box::check(history);
     let try_first = replayed.as_deref().unwrap_or_default();

@@ -41,8 +41,8 @@ enum Cell {
     },
 }
 
-/// The number of a value. All values that no read returned are [`Value::UNSEEN`], because they need
-/// not be distinguished.
+/// A number that stands for a value. All values that no read returned are [`Value::UNSEEN`],
+/// because they need not be distinguished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Value(pub u32);
 
@@ -124,13 +124,13 @@ pub enum Reply {
     /// A condition did not hold.
     ConditionFailed {
         /// For the first condition that did not hold: the revision at which its key was last
-        /// modified, if the key exists. `None` if the answer does not say.
+        /// modified, or `Some(None)` if the key does not exist. `None` if the answer does not say.
         current: Option<Option<u64>>,
         /// The store's revision after the write.
         revision: u64,
         done: Vec<OperationResult>,
     },
-    /// There was no answer: its outcome is unknown.
+    /// There was no answer, so the outcome of the write is unknown.
     Unknown,
     /// There was no answer, but a read shows that `then` was carried out.
     UnansweredButApplied {
@@ -238,9 +238,9 @@ fn all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
     states
 }
 
-/// The possible states if a condition does not hold in this state. `current` is `None` if there was
-/// no answer. Otherwise it is what the answer says about the key of the first failed condition: its
-/// revision, or `None` if the key does not exist.
+/// The possible states if a condition does not hold in this state. `current` is the revision that
+/// the answer gives for the key of the first failed condition: `Some(None)` if the key does not
+/// exist, and `None` if no answer says.
 fn one_fails(state: &State, compares: &[Compare], current: Option<Option<u64>>) -> Vec<State> {
     let mut states = Vec::new();
     for (at, compare) in compares.iter().enumerate() {
@@ -353,7 +353,8 @@ impl State {
         true
     }
 
-    /// Carries out a step. Returns false if it cannot have had this result. `None`: any result.
+    /// Carries out a step. Returns false if its result cannot be `expected`. If `expected` is
+    /// `None`, any result is accepted.
     fn carry_out(
         &mut self,
         step: &Step,
@@ -388,7 +389,7 @@ impl State {
 }
 
 impl Cell {
-    /// Narrows the bounds after a read. Returns false if it cannot have returned this record.
+    /// Narrows the bounds after a read. Returns false if the read cannot have returned `saw`.
     fn narrow_to_record(&mut self, saw: Option<ReadRecord>) -> bool {
         match (&*self, saw) {
             (Cell::Absent, None) => true,
@@ -463,8 +464,8 @@ mod tests {
         })
     }
 
-    /// A delete under the condition that the key is absent. It found the key, last modified at
-    /// `current`.
+    /// A delete that requires the key to be absent. The condition failed: the key exists and was
+    /// last modified at `current`.
     fn failed_delete(current: u64, revision: u64) -> Op {
         let compares = vec![Compare { key: 0, test: Test::Absent }];
         let reply = Reply::ConditionFailed { current: Some(Some(current)), revision, done: vec![] };

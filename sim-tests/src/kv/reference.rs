@@ -1,4 +1,5 @@
-//! A simple store, written independently of the real one. Checker A compares all answers with it.
+//! A simple store, written independently of the real one. The white-box checker (`white_box.rs`)
+//! replays the log on this store and compares its answers with those that clients got.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,35 +23,38 @@ use super::history::{self, LoggedCommand};
 pub(super) struct Reference {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
-    /// By the numbers that the store gives them: 1, 2, 3 and so on.
+    /// The leases, by internal number.
     leases: BTreeMap<u64, Lease>,
-    /// The number of the newest lease.
-    last_lease: u64,
-    /// The last id that the store has chosen.
-    last_id: u64,
-    /// The answers to writes with a retry key.
+    /// The internal number of the newest lease.
+    last_lease_number: u64,
+    /// The last lease id that the store chose for a client that did not ask for a specific id.
+    last_lease_id: u64,
+    /// The saved answers to writes, by retry key (idempotency key).
     answers: BTreeMap<Bytes, Answer>,
     /// All changes of keys.
     events: Vec<Event>,
 }
 
+/// A lease has both an internal number and an id. The store numbers all leases 1, 2, 3 and so on,
+/// and the leader's `LeaseCommand::End` lists these numbers. Clients see only the id.
 #[derive(Clone)]
 struct Lease {
-    /// 0 for the lease of a single key that expires on its own.
+    /// The id that clients use. 0 if the lease only implements the TTL of a single key.
     id: u64,
     ttl: Duration,
     keys: BTreeSet<Bytes>,
-    /// Its time began to run at this time or later.
+    /// A lower bound for when the lease's TTL last started.
     renewed: Time,
 }
 
-/// What an entry did.
+/// The result of applying a log entry.
 pub(super) enum Effect {
-    /// It was carried out, and this is the answer. A put or delete is answered like a transaction.
+    /// The command was carried out, with this answer. A put or delete is answered like a
+    /// transaction.
     Now(Answer),
     /// An earlier entry has carried out the same write, and had this answer.
     Earlier(Answer),
-    /// The store refused it, or no client asked for it.
+    /// The store refused the command, or the command did not come from a client.
     None,
 }
 
@@ -60,8 +64,8 @@ impl Default for Reference {
             records: BTreeMap::new(),
             revision: 1,
             leases: BTreeMap::new(),
-            last_lease: 0,
-            last_id: 0,
+            last_lease_number: 0,
+            last_lease_id: 0,
             answers: BTreeMap::new(),
             events: Vec::new(),
         }
@@ -73,7 +77,7 @@ impl Reference {
         self.events
     }
 
-    /// Applies an entry. The error is a lease that ended too early.
+    /// Applies an entry. Fails if the entry ends a lease too early.
     pub fn apply(
         &mut self,
         entry: &LoggedCommand,
@@ -110,9 +114,9 @@ impl Reference {
                 None
             }
             LogCommand::Sharding(ShardCommand::SetMap { cluster, .. }) => {
-                // Each cluster of a shard map begins with another id.
+                // As in the real store, each cluster's lease ids start from a hash of its name.
                 let digest = XxHash64::oneshot(0, cluster.as_str().as_bytes());
-                self.last_id = self.last_id.max((digest >> 44) << 32);
+                self.last_lease_id = self.last_lease_id.max((digest >> 44) << 32);
                 None
             }
             LogCommand::Compact(_)
@@ -123,8 +127,8 @@ impl Reference {
         Ok(answer.map_or(Effect::None, Effect::Now))
     }
 
-    /// I15: a lease ends only if it was not renewed for its whole time, or if a client ends it.
-    /// Clocks may run 10 % too fast.
+    /// Checks rule I15: a lease expires only after a whole TTL without a renewal. 90 % of the TTL
+    /// is accepted, because simulated clocks may run 10 % fast.
     fn check_ends(&self, numbers: &[u64], entry: &LoggedCommand) -> Result<(), Inconsistency> {
         for Lease { id, ttl, keys, renewed } in numbers.iter().filter_map(|it| self.leases.get(it))
         {
@@ -140,7 +144,7 @@ impl Reference {
         Ok(())
     }
 
-    /// Whether all leases exist that the transaction would give to keys.
+    /// Whether every lease that the transaction would attach a key to exists.
     fn has_leases_of(&self, command: &Command) -> bool {
         command.then.iter().chain(&command.otherwise).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
@@ -150,31 +154,36 @@ impl Reference {
         })
     }
 
+    /// The internal number of the lease with this id.
     fn number_of(&self, id: u64) -> Option<u64> {
         self.leases.iter().find(|(_, lease)| id != 0 && lease.id == id).map(|(number, _)| *number)
     }
 
+    /// Grants a lease with the id `wanted`, or with a new id if `wanted` is 0. Returns `None` if
+    /// `wanted` is in use.
     fn grant(&mut self, wanted: u64, ttl_ms: u64, now: Time) -> Option<Answer> {
         if self.number_of(wanted).is_some() {
             return None;
         }
         let mut id = wanted;
         if id == 0 {
-            id = self.last_id + 1;
+            id = self.last_lease_id + 1;
             while self.number_of(id).is_some() {
                 id += 1;
             }
-            self.last_id = id;
+            self.last_lease_id = id;
         }
         self.add_lease(id, ttl_ms, now);
         Some(Answer::LeaseGranted { id, ttl_ms })
     }
 
+    /// Adds a lease and returns its internal number.
     fn add_lease(&mut self, id: u64, ttl_ms: u64, now: Time) -> u64 {
-        self.last_lease += 1;
+        self.last_lease_number += 1;
         let ttl = Duration::from_millis(ttl_ms);
-        self.leases.insert(self.last_lease, Lease { id, ttl, keys: BTreeSet::new(), renewed: now });
-        self.last_lease
+        let lease = Lease { id, ttl, keys: BTreeSet::new(), renewed: now };
+        self.leases.insert(self.last_lease_number, lease);
+        self.last_lease_number
     }
 
     /// Removes a key from its lease.
@@ -185,7 +194,8 @@ impl Reference {
         self.leases.retain(|_, lease| lease.id != 0 || !lease.keys.is_empty());
     }
 
-    /// Returns the number of deleted keys. All of them have the same revision.
+    /// Ends these leases and deletes their keys, all in one revision. Returns how many keys were
+    /// deleted.
     fn end_leases(&mut self, numbers: &[u64]) -> u64 {
         let (next, mut deleted) = (self.revision + 1, 0);
         for number in numbers {
@@ -216,7 +226,7 @@ impl Reference {
                     let found = self.records.contains_key(key);
                     if found {
                         self.expire(key, *expiry, now);
-                        self.note_lease(key, *expiry, next);
+                        self.set_lease_id(key, *expiry, next);
                     }
                     OperationResult::Expires { found }
                 }
@@ -265,8 +275,9 @@ impl Reference {
         lease.expect("the lease exists").keys.insert(key.clone());
     }
 
-    /// Names the lease in the record, and in the event of a put directly before.
-    fn note_lease(&mut self, key: &Bytes, expiry: Expiry, revision: u64) {
+    /// Stores the lease id in the key's record. If the same transaction has just put the key, also
+    /// stores the id in the `Event` for that put.
+    fn set_lease_id(&mut self, key: &Bytes, expiry: Expiry, revision: u64) {
         let event = self.events.last_mut().filter(|it| it.id.revision == revision && it.key == key);
         let written = event.and_then(|event| event.record.as_mut());
         for record in self.records.get_mut(key).into_iter().chain(written) {
@@ -274,7 +285,7 @@ impl Reference {
         }
     }
 
-    /// Adds the change that has just been made.
+    /// Records an `Event` for the change that has just been made to `key`.
     fn add_event(&mut self, key: &Bytes, previous: Option<Record>) {
         let revision = self.revision;
         let number = match self.events.last() {
@@ -324,8 +335,8 @@ impl Reference {
         }
     }
 
-    /// The correct answer to a read of this state. `given` is the answer that the client got. The
-    /// time that a lease has left is taken from it, because only a leader knows that.
+    /// The correct answer to a read of this state. `given` is the answer that the client got. A
+    /// lease's remaining TTL is copied from `given`, because only the leader knows that value.
     pub fn read(&mut self, read: &history::Operation, given: &Answer) -> Answer {
         match &read.request {
             Request::Get { key, .. } => {
@@ -333,7 +344,7 @@ impl Reference {
             }
             Request::List { query, .. } => Answer::Listed(self.list(query)),
             Request::Transaction { command, .. } => {
-                let command = Command::decode(command).expect("it was answered");
+                let command = Command::decode(command).expect("an answered command is valid");
                 self.clone().execute(&command, Time::default())
             }
             Request::Lease { action: LeaseAction::List { after }, .. } => {
@@ -345,7 +356,7 @@ impl Reference {
             | Request::Delete { .. }
             | Request::SetMap { .. }
             | Request::Compact { .. } => {
-                unreachable!("a read")
+                unreachable!("the request is not a read")
             }
         }
     }
@@ -353,7 +364,7 @@ impl Reference {
     /// Renews or shows a lease.
     fn read_lease(&mut self, action: &LeaseAction, begin: Time, given: &Answer) -> Answer {
         let (LeaseAction::Renew { id } | LeaseAction::Show { id }) = action else {
-            unreachable!("a read")
+            unreachable!("the request is not a read")
         };
         let number = self.number_of(*id);
         let Some(lease) = number.and_then(|number| self.leases.get_mut(&number)) else {

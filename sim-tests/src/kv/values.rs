@@ -1,4 +1,4 @@
-//! I16: no read returns a value that nobody wrote.
+//! Checks rule I16: no read returns a value that nobody wrote.
 //!
 //! Each value in the answer to a read, list or transaction must have been written to that key by a
 //! put that began before the read ended and was not refused. This also holds for reads that may be

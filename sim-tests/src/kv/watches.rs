@@ -1,9 +1,10 @@
-//! I24: a watch returns every change of its keys once and in order, whichever nodes serve it.
+//! Checks rule I24: a watch returns every change of its keys once and in order, whichever nodes
+//! serve it.
 //!
-//! A few watches follow each run. They read the stores of all machines in turn, also of those that
-//! lag behind or were restored from a snapshot. At the end, their events are compared with those of
-//! a reference store. If a node has already forgotten the changes that a watch needs next, the
-//! watch continues with the oldest that are left.
+//! A few watches are open during each run. They read the stores of all machines in turn, including
+//! stores that lag behind or were restored from a snapshot. At the end, their events are compared
+//! with those of a reference store. If a node has already compacted the changes that a watch needs
+//! next, the watch continues with the oldest remaining change.
 
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
@@ -29,7 +30,7 @@ struct Followed {
     watch: Watch,
     machine: Machine,
     reads: u32,
-    /// A new part begins when a node has forgotten changes.
+    /// The returned events. A new part begins whenever the watch has to skip compacted changes.
     parts: Vec<Part>,
 }
 
@@ -37,12 +38,12 @@ struct Followed {
 struct Part {
     from: EventId,
     events: Vec<Event>,
-    /// How far the watch had come when a node refused its position and this part began.
+    /// Where the previous part ended: the position that a node reported as compacted.
     last_end: EventId,
 }
 
 impl Watches {
-    /// The store of this machine may have changed.
+    /// Lets the watches on this machine read its store, which may have changed.
     pub fn store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
         if view.plan().cluster_of(machine) != Cluster(0) {
             return;
@@ -66,7 +67,8 @@ impl Watches {
         }
     }
 
-    /// The process on this machine ended, or does not respond.
+    /// Moves the watches on this machine to the next machine, because the process ended or is
+    /// paused.
     pub fn machine_failed(&mut self, machine: Machine, plan: &Plan) {
         for followed in self.watches.iter_mut().filter(|followed| followed.machine == machine) {
             followed.reconnect(plan);
@@ -106,7 +108,7 @@ impl Followed {
         loop {
             match self.watch.read(store) {
                 Ok(events) => {
-                    let part = self.parts.last_mut().expect("there is always one");
+                    let part = self.parts.last_mut().expect("a watch has at least one part");
                     part.events.extend(events);
                 }
                 Err(Compacted { oldest }) => {
@@ -171,8 +173,8 @@ mod tests {
         }
     }
 
-    /// The second cluster may restore a snapshot before the first one has applied anything. Watches
-    /// once began there, and then saw hardly any changes.
+    /// Regression: if the second cluster restored a snapshot before the first had applied anything,
+    /// the watches used to start on the second cluster, and then saw hardly any changes.
     #[test]
     fn watches_follow_only_the_first_cluster() {
         let view = Stopped(Plan { clusters: 2, voters: 1, ..Plan::default() });

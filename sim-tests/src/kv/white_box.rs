@@ -1,5 +1,5 @@
-//! Checker A: does every answer follow from the log? It knows which commands the cluster has
-//! applied, and the index at which each operation took effect.
+//! The white-box checker ("checker A") checks that every answer follows from the log. It knows
+//! which commands the cluster has applied, and the index at which each operation took effect.
 //!
 //! It goes through the log once, applies every command to a reference store of its own, and checks
 //! three things for each operation:
@@ -13,9 +13,9 @@
 //!    was refused. An operation with a retry key may have several entries, but only one takes
 //!    effect.
 //!
-//! It also checks I15: no lease ends before its time.
+//! It also checks rule I15: no lease expires before its TTL has passed.
 //!
-//! The invariants check that all nodes hold the same log.
+//! That all nodes hold the same log is checked elsewhere, in `checkers::invariants`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -84,7 +84,7 @@ pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
 }
 
 /// Checks that an operation took effect after everything that was answered before it began. For a
-/// linearizable read this is I12. It can be checked as soon as the operation has ended.
+/// linearizable read this is rule I12. The check can run as soon as the operation has ended.
 ///
 /// # Errors
 ///
@@ -147,7 +147,8 @@ fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsi
     Err(inconsistency(what, read))
 }
 
-/// The answer to the client. A put or delete is carried out as a transaction.
+/// Converts the store's answer to the form that the client gets. A put or delete is carried out as
+/// a transaction, but has its own kind of answer.
 fn answer_to(request: &Request, answer: Answer) -> Answer {
     let is_one_key = matches!(request, Request::Put { .. } | Request::Delete { .. });
     let Answer::Transaction(TransactionResult { succeeded, revision, operations }) = &answer else {
@@ -245,8 +246,8 @@ enum WriteContent {
     Once(Bytes, Box<WriteContent>),
 }
 
-/// A condition. This type is independent of those in requests and commands, so that both can be
-/// compared.
+/// A condition. Requests and log commands have different condition types; both are converted to
+/// this type so that they can be compared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Test {
     Exists,
@@ -304,7 +305,8 @@ impl<'a> EntryOrigins<'a> {
             None => match self.unanswered(&content) {
                 Some(origin) => origin,
                 None => {
-                    // List all operations with this content: one was refused, or applied twice.
+                    // Report all operations with this content. Probably one of them was applied
+                    // twice, or applied although it was refused.
                     let operations = self.history.operations().iter();
                     let operations = operations
                         .filter(|it| content_of_request(&it.request).as_ref() == Some(&content));
@@ -319,7 +321,8 @@ impl<'a> EntryOrigins<'a> {
         Ok(origin)
     }
 
-    /// An operation with this content that was not answered with the entry, but may have made it.
+    /// Finds the operation behind an entry whose index no answer names: a write with this content
+    /// that has a retry key or an unknown outcome.
     fn unanswered(&mut self, content: &WriteContent) -> Option<&'a Operation> {
         match self.repeatable.get(content) {
             Some(operation) => Some(operation),
@@ -384,12 +387,13 @@ fn content_of_entry(command: &LogCommand) -> WriteContent {
         | LogCommand::Compact(_)
         | LogCommand::Forget(_)
         | LogCommand::Checkpoint => {
-            unreachable!("no client has asked for it")
+            unreachable!("this command does not come from a client")
         }
     }
 }
 
-/// The content of a transaction. One that could also be a put or delete has the content of that.
+/// The content of a transaction. A transaction that is equivalent to a single put or delete gets
+/// the same content as that put or delete.
 fn content_of_transaction(command: &Command) -> WriteContent {
     let of_one_key = || {
         let [operation] = &command.then[..] else { return None };
@@ -409,7 +413,7 @@ fn content_of_transaction(command: &Command) -> WriteContent {
             command::Test::Number(..) | command::Test::Value(..) => None,
         };
         let tests: Vec<Test> = command.compares.iter().map(test).collect::<Option<_>>()?;
-        // If a condition does not hold, the answer has the revision of the key.
+        // A conditional put or delete reads the key in `otherwise`, to report the key's revision.
         let reads =
             Vec::from_iter((!tests.is_empty()).then(|| command::Operation::Get(key.clone())));
         (command.otherwise == reads).then(|| WriteContent::OneKey(key.clone(), value, tests))

@@ -18,8 +18,7 @@ pub enum Target {
     Leader,
     /// The leader of one of several clusters.
     LeaderOf(Cluster),
-    /// One of the machines except the leader. They are counted from 0, and after the last one the
-    /// count begins again.
+    /// The n-th machine that is not the leader, counted from 0. Larger numbers wrap around.
     Follower(u8),
     /// A fixed machine.
     #[serde(untagged)]
@@ -31,15 +30,15 @@ pub enum Target {
 /// These fields mean the same in all faults:
 ///
 /// - `target`: the machine that the fault affects
-/// - `lasts`: after this time the fault is reverted. If several of a kind overlap on a machine, the
-///   strongest counts until it is over.
+/// - `lasts`: after this time the fault is reverted. If several faults of one kind overlap on a
+///   machine, the strongest applies until it ends.
 /// - `down`: after this time the process is started again. On a damaged disk that may fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case", deny_unknown_fields)]
 #[expect(missing_docs, reason = "the fields that many faults have are explained once, above")]
 pub enum Fault {
-    /// These links have another quality for a while. If several such faults overlap, the newest
-    /// counts.
+    /// These links have a different quality for a while. If several such faults overlap, the newest
+    /// applies.
     Links {
         links: Links,
         quality: LinkQuality,
@@ -85,8 +84,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         down: Duration,
     },
-    /// Two processes crash and are started again with each other's disk. They have to refuse it.
-    /// Later the disks are swapped back.
+    /// Two processes crash and are started again with each other's disk. Each has to refuse the
+    /// wrong disk. Later the disks are swapped back.
     Swap {
         one: Machine,
         other: Machine,
@@ -106,8 +105,8 @@ pub enum Fault {
     /// The disk has no space for a while: creating, renaming and growing files fails.
     FullDisk {
         target: Target,
-        /// Which files still find space: `snapshot` means snapshots, and any other kind means all
-        /// files except snapshots.
+        /// Which files can still be written: `snapshot` means snapshots, and any other kind means
+        /// all files except snapshots.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         room_for: Option<FileKind>,
         #[serde(with = "duration")]
@@ -161,8 +160,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Fires once, when the target reaches `moment`. It waits no longer than `lasts`, and chooses
-    /// its target again after each event.
+    /// Fires once, when the target reaches `moment`. The fault waits no longer than `lasts`, and
+    /// resolves `target` again after each event.
     Triggered {
         target: Target,
         moment: Moment,
@@ -170,24 +169,24 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
-    /// A node of another cluster takes this machine for one of its peers. For a while, it sends the
-    /// target an extra message after each message that the target receives (see
+    /// A node of another cluster mistakes this machine for one of its peers. For a while, it sends
+    /// the target an extra message after each message that the target receives (see
     /// `world/foreign_peer.rs`).
     ForeignPeer {
         target: Target,
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// A peer of the same cluster breaks the protocol. For a while, after most messages that
-    /// arrive, it sends one that no correct node sends (see `world/byzantine_peer.rs`).
+    /// A peer of the same cluster breaks the protocol. For a while, most messages to the target are
+    /// followed by a message that no correct node would send (see `world/byzantine_peer.rs`).
     ByzantinePeer {
         target: Target,
         #[serde(with = "duration")]
         lasts: Duration,
     },
     /// The process crashes, and a file of its directory is replaced by a wrong one with valid
-    /// checksums. The next start has to refuse it or, for some snapshots, ignore it. Later the
-    /// original file is restored.
+    /// checksums. The next start has to refuse the file or, for some snapshots, ignore it. Later
+    /// the original file is restored.
     WrongFile {
         target: Target,
         /// The kind of file.
@@ -229,11 +228,12 @@ pub enum Moment {
     Restoring,
     /// It writes a snapshot of its own state.
     Snapshotting,
-    /// It receives a snapshot from the leader and has the first piece.
+    /// It receives a snapshot from the leader and has the first chunk.
     Receiving,
-    /// It sends a snapshot to a follower, after the first piece.
+    /// It sends a snapshot to a follower, and has sent the first chunk.
     Sending,
-    /// It leads, and has begun or ended a change of the voters, but that entry is not committed.
+    /// It is the leader, and the entry that begins or ends a change of the voters is not committed
+    /// yet.
     ChangingVoters,
 }
 
@@ -241,8 +241,8 @@ pub enum Moment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TriggeredFault {
-    /// As [`Fault::Crash`]. In half of the cases, only some of the messages that it has just sent
-    /// arrive.
+    /// As [`Fault::Crash`]. In half of the cases, only some of the messages that the process has
+    /// just sent arrive.
     Crash {
         /// How long until the process is started again.
         #[serde(with = "duration")]
@@ -263,11 +263,11 @@ pub enum TriggeredFault {
 pub enum PeerListError {
     /// One peer is missing.
     Missing,
-    /// It has an additional peer that does not exist.
+    /// The list has an additional peer that does not exist.
     Unknown,
-    /// It also contains the node itself, which is allowed.
+    /// The list also contains the node itself, which is allowed.
     Itself,
-    /// It has other names for the same addresses, which is allowed.
+    /// The list has other names for the same addresses, which is allowed.
     Alias,
 }
 
@@ -275,10 +275,10 @@ pub enum PeerListError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
-    /// Starts the node on an empty disk with `--join`, or adds a removed one that still runs. It
-    /// becomes a voter. Nothing happens if it is a member.
+    /// Starts the node on an empty disk with `--join`, or adds back a removed node that is still
+    /// running. The node becomes a voter. Nothing happens if it is already a member.
     Join,
-    /// The same with `--learner`: it becomes a read replica.
+    /// Like `Join`, but with `--learner`: the node becomes a read replica.
     JoinAsReader,
     /// Makes a read replica a voter.
     Promote,
@@ -296,8 +296,8 @@ pub enum CrashLoss {
     Nothing,
     /// Each sector and each file name is kept or lost at random.
     Some,
-    /// As `Some`, but sectors may also be torn or contain garbage. That looks like rot, so it
-    /// counts as damage.
+    /// As `Some`, but sectors may also be torn or contain garbage. That looks like bit rot, so it
+    /// counts as disk damage.
     Garbage,
 }
 
@@ -331,9 +331,9 @@ pub struct LinkQuality {
     pub loss_ppm: u32,
     /// The message arrives twice.
     pub duplicate_ppm: u32,
-    /// How much later the second copy may arrive. Half of them come soon after the first one, the
-    /// others at any time up to this: perhaps minutes later, when the sender or the receiver has
-    /// restarted.
+    /// The longest delay of a duplicate. Half of the duplicates arrive soon after the original, the
+    /// rest at any time up to this limit: perhaps minutes later, when the sender or the receiver
+    /// has restarted.
     #[serde(with = "duration")]
     pub duplicate_delay_max: Duration,
     /// The shortest delay.
@@ -346,10 +346,11 @@ pub struct LinkQuality {
     pub stall_ppm: u32,
     /// A bit of the frame is flipped, or the frame is truncated.
     pub corrupt_ppm: u32,
-    /// The bandwidth for appends, snapshots and their answers, which wait for each other; 0: no
-    /// limit. Other messages have a connection of their own, as in the daemon.
+    /// The bandwidth for appends, snapshots and their answers, which share one queue; 0: no limit.
+    /// Other messages have a connection of their own, as in the daemon.
     pub bytes_per_second: u64,
-    /// How many bytes may wait. What does not fit is lost, but one message always fits.
+    /// How many bytes may wait in that queue. A message that does not fit is lost, but an empty
+    /// queue accepts any message.
     pub queue_bytes_max: u64,
 }
 
@@ -398,13 +399,13 @@ impl Fault {
         self.field("lasts").and_then(|it| duration::deserialize(it).ok())
     }
 
-    /// The value of a field in the text of the fault, if this kind of fault has the field. Because
-    /// of this and [`Fault::edited`], a new fault needs no code here.
+    /// The value of a field in the fault's JSON form, if this kind of fault has the field. This
+    /// method and [`Fault::edited`] work on JSON so that they need no code for each kind of fault.
     fn field(&self, name: &str) -> Option<Value> {
         self.to_json().get_mut(name).map(Value::take)
     }
 
-    /// The same fault after `edit` has changed some of the words and numbers in its text.
+    /// A copy of the fault in which `edit` has been applied to each leaf value of its JSON form.
     pub(super) fn edited(&self, mut edit: impl FnMut(&mut Value)) -> Fault {
         fn visit(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
             match value {

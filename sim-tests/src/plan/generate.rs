@@ -5,8 +5,8 @@
 //! minority of the disks of a cluster may be damaged, so the cluster has to serve again after the
 //! faults. In the others, all disks may be damaged.
 //!
-//! The names of random streams must not change: with another name, every seed gives another plan.
-//! That is why some of them differ from the names of their functions.
+//! The names of random streams must not change, or every seed would give a different plan. That is
+//! why some streams are not named after the function that uses them ("knobs" for `settings`).
 
 use std::time::Duration;
 
@@ -68,9 +68,9 @@ pub fn generate(seed: u64) -> Plan {
     plan.encrypted = stream("encryption").below(4) == 0;
     plan.ops = ops(&mut stream("ops"), fault_phase, plan.machine_count());
     if SLOW_SYNC <= plan.disk.sync_min {
-        // Clients know that these disks are slow. Otherwise most outcomes would be unknown.
+        // Give clients longer timeouts on slow disks, or most requests would time out.
         plan.ops.iter_mut().for_each(|op| op.what.timeout += plan.disk.sync_max * 6);
-        // With one entry or a few bytes for each sync, a follower would need minutes to catch up.
+        // Raise tiny limits: at a few bytes per sync, a follower would need minutes to catch up.
         let Settings { append_bytes_max, inflight_bytes_max, chunk_bytes, .. } = &mut plan.settings;
         let limits = plan.other_limits.iter_mut().flat_map(|it| {
             [&mut it.append_bytes_max, &mut it.inflight_bytes_max, &mut it.chunk_bytes]
@@ -121,9 +121,9 @@ fn faults<'a>(plan: &'a Plan, classes: &Classes, damageable: MachineSet) -> Vec<
         };
         (0..count).map(&mut one).collect::<Vec<_>>()
     };
-    // A fault that waits until nodes form their cluster has to begin before that.
-    let mut ambushes = make("ambushes", classes.process, FaultMaker::triggered, 20);
-    for fault in ambushes.iter_mut().filter(|_| plan.start == Start::Forming) {
+    // Move faults that trigger during cluster formation to the start, or they would miss it.
+    let mut triggered = make("ambushes", classes.process, FaultMaker::triggered, 20);
+    for fault in triggered.iter_mut().filter(|_| plan.start == Start::Forming) {
         if let Fault::Triggered { moment: Moment::Forming, .. } = fault.what {
             fault.at /= 1_000;
         }
@@ -144,7 +144,7 @@ fn faults<'a>(plan: &'a Plan, classes: &Classes, damageable: MachineSet) -> Vec<
         make("clocks", classes.clock, FaultMaker::clock, 8),
         make("clients", classes.clients, FaultMaker::lost_answers, 6),
         make("operators", classes.operators, FaultMaker::operator, 15),
-        ambushes,
+        triggered,
         make("rotting", classes.damage, FaultMaker::rot_while_sending, 3),
         make("strangers", classes.network, FaultMaker::foreign_peer, 2),
         make("liars", classes.network, FaultMaker::byzantine_peer, 4),
@@ -206,7 +206,7 @@ fn settings(rng: &mut Rng, varied: bool) -> Settings {
         chunk_bytes: rng.log_uniform(256, 64 << 10),
         ..Settings::default()
     };
-    // In a third of the plans, the log is short and snapshots are sent in small pieces. Then a
+    // In a third of the plans, the log is short and snapshots are sent in small chunks. Then a
     // follower that was away needs a snapshot in many messages.
     let short = rng.below(3) == 0;
     if !varied && short {
@@ -362,7 +362,7 @@ impl FaultMaker<'_> {
     }
 
     fn links(&self, rng: &mut Rng) -> Fault {
-        // Each of these is 0 half of the time.
+        // Each probability is 0 half of the time.
         let mut chance = |ppm: u64| if rng.coin() { rng.log_uniform(0, ppm) as u32 } else { 0 };
         let (loss_ppm, duplicate_ppm) = (chance(300_000), chance(500_000));
         let (stall_ppm, corrupt_ppm) = (chance(20_000), chance(50_000));
@@ -380,13 +380,13 @@ impl FaultMaker<'_> {
             ..LinkQuality::GOOD
         };
         if rng.below(4) == 0 {
-            // Copies arrive in another term, or after a restart.
+            // Delay duplicates so long that they arrive in a later term, or after a restart.
             quality.duplicate_ppm = quality.duplicate_ppm.max(50_000);
             quality.duplicate_delay_max =
                 rng.span(self.plan.fault_phase / 4, self.plan.fault_phase * 2);
         }
         if rng.below(4) == 0 {
-            // Between continents: messages take long, and large ones wait for each other.
+            // An intercontinental link: high latency and limited bandwidth.
             quality.delay_min = rng.span(Duration::from_millis(25), Duration::from_millis(150));
             quality.delay_max = quality.delay_min * 5 / 4;
             quality.bytes_per_second = rng.log_uniform(5_000, 5_000_000);

@@ -3,7 +3,7 @@
 //! [`generate`] makes a plan from a seed, and `world` carries it out. Every fault and every request
 //! is a line of its own, with its time and duration. So any line can be removed, and the rest is
 //! still a valid plan; shrinking relies on that. Failures are kept as plans and not as seeds,
-//! because a changed generator makes another plan from the same seed.
+//! because a changed generator makes a different plan from the same seed.
 //!
 //! Machines are numbered from 1 in text (`m1`, `m2`). A machine has a disk, a clock and network
 //! links. The node that runs there has the id that is stored on the disk.
@@ -56,8 +56,8 @@ pub struct Plan {
     pub fault_phase: Duration,
     /// The settings of every node.
     pub settings: Settings,
-    /// The limits of every second node, if different, as during a rolling change of flags. All
-    /// other settings are the same.
+    /// If set, `m2`, `m4` and so on use these limits instead, as during a rolling change of flags.
+    /// All other settings are the same.
     pub other_limits: Option<Limits>,
     /// Drift of each machine's clock in parts per million, -100 000 to 100 000; missing ones are 0.
     pub drift_ppm: Vec<i32>,
@@ -71,7 +71,7 @@ pub struct Plan {
     /// The faults. Generated plans have them in the order of their times.
     #[serde(skip)]
     pub faults: Vec<Timed<Fault>>,
-    /// The requests of clients, in the same order.
+    /// The requests of clients. Generated plans have these sorted by time too.
     #[serde(skip)]
     pub ops: Vec<Timed<ClientOp>>,
 }
@@ -114,7 +114,7 @@ pub struct Settings {
     pub uncommitted_bytes_max: u64,
     /// Maximum bytes of one command.
     pub entry_bytes_max: u64,
-    /// Maximum entry bytes applied in one pass.
+    /// Maximum entry bytes applied in one pass of the node's event loop.
     pub apply_bytes_max: u64,
     /// Maximum number of unconfirmed reads.
     pub reads_max: u64,
@@ -154,13 +154,13 @@ pub struct DiskLatency {
     /// The time of the fastest write with its sync.
     #[serde(with = "duration")]
     pub sync_min: Duration,
-    /// The time of the slowest one.
+    /// The time of the slowest write with its sync.
     #[serde(with = "duration")]
     pub sync_max: Duration,
 }
 
-/// A request of a client. A client has one request open at a time: the next one waits until it has
-/// ended.
+/// A request of a client. A client has one request open at a time; its later requests wait in a
+/// queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientOp {
@@ -177,7 +177,7 @@ pub struct ClientOp {
     /// How long the client waits for an answer.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// The machine that the client asks; `None`: the one that it uses anyway.
+    /// The machine that the client asks; `None`: the client's current machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<Machine>,
 }
@@ -227,7 +227,7 @@ impl Plan {
         Cluster(machine.0 / self.cluster_size())
     }
 
-    /// The machines of a cluster: its first voters, then its first learners, then the others.
+    /// The machines of a cluster: its initial voters, then its initial learners, then its spares.
     pub fn machines_of(&self, cluster: Cluster) -> impl Iterator<Item = Machine> + Clone + use<> {
         let first = cluster.0 * self.cluster_size();
         (first..first + self.cluster_size()).map(Machine)

@@ -32,13 +32,13 @@ impl PlanLines {
     }
 }
 
-/// The number of the first client of scenarios, and how many there are. Clients with lower numbers
-/// send the other requests. A client has only one open request, so many clients are needed to make
-/// a leader without a quorum append many entries.
+/// The number of the first client that scenarios use, and how many clients they use. Clients with
+/// lower numbers send the plan's ordinary requests. A client has only one open request, so many
+/// clients are needed to make a leader without a quorum append many entries.
 const CLIENTS_FROM: u8 = 16;
 const CLIENTS: u8 = 24;
 
-/// The first key of scenarios. Each of their clients has a key of its own, so that the many
+/// The first key that scenarios use. Each scenario client has a key of its own, so that the many
 /// requests with an unknown outcome do not make the history of one key hard to check.
 const KEYS_FROM: u16 = 64;
 
@@ -48,7 +48,7 @@ impl Scenarios<'_> {
         let mut lines = PlanLines::default();
         for _ in 0..count {
             let at = rng.span(Duration::from_secs(2), self.plan.fault_phase * 9 / 10);
-            // A single node is best tested while it grows.
+            // With a single voter, prefer the scenario in which more nodes join.
             let grows = self.plan.voters == 1 && 1 < self.plan.spares && rng.coin();
             match if grows { 14 } else { rng.below(16) } {
                 14 | 15 => self.members_change_together(rng, at, &mut lines),
@@ -66,8 +66,8 @@ impl Scenarios<'_> {
     }
 
     /// The leader is cut off from its peers, but not from its clients. For a while it still
-    /// considers itself the leader, longer if old answers arrive late. The others elect a new
-    /// leader, which may crash before the old one hears of it.
+    /// considers itself the leader, longer if old answers arrive late. The peers elect a new
+    /// leader, which may crash before the old leader learns of the election.
     fn isolated_leader(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
         if rng.coin() {
@@ -87,8 +87,8 @@ impl Scenarios<'_> {
             _ => rng.span(timeout, timeout * 4),
         };
         if rng.below(3) == 0 {
-            // When the cut ends, its disk may still have several writes to sync, and the new leader
-            // truncates them.
+            // When the cut ends, the old leader may still have several writes to sync, whose
+            // entries the new leader truncates.
             let (target, by) = (Target::Leader, rng.span(timeout / 4, lasts));
             lines.fault(at, Fault::SlowDisk { target, by, lasts });
         }
@@ -104,7 +104,8 @@ impl Scenarios<'_> {
                 let loss = CrashLoss::Some;
                 lines.fault(soon, Fault::Crash { target, down, after_disk_ops: 0, loss });
             }
-            // When the cut ends, the new leader has a snapshot beyond the old one's open requests.
+            // When the cut ends, the new leader has a snapshot that covers the log indexes of the
+            // old leader's pending requests.
             1 => {
                 let before = at.saturating_sub(timeout / 2);
                 self.burst(rng, (before, lasts), timeout / 40, (90, Duration::from_secs(5)), lines);
@@ -120,7 +121,7 @@ impl Scenarios<'_> {
     }
 
     /// Several nodes join at once, or the leader is removed, and the leader crashes while only some
-    /// nodes know of the change. If the voters before and after it differ by more than one node,
+    /// nodes know of the change. If the old and new sets of voters differ by more than one node,
     /// their majorities need not overlap.
     fn members_change_together(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
@@ -164,8 +165,8 @@ impl Scenarios<'_> {
         self.burst(rng, (at + timeout, lasts - timeout), timeout / 60, (40, timeout * 3), lines);
     }
 
-    /// A follower is cut off until it needs a snapshot. While it receives one, there are newer
-    /// snapshots, other leaders, and duplicates of the pieces.
+    /// A follower is cut off until it needs a snapshot. During the transfer, newer snapshots are
+    /// taken, the leader changes, and chunks are duplicated.
     fn lagging_follower(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
         let victim = self.victim(rng).filter(|_| rng.coin());
@@ -186,12 +187,12 @@ impl Scenarios<'_> {
         };
         lines.fault(back, Fault::Links { links: Links::All, quality, lasts: timeout * 4 });
         match rng.below(4) {
-            // Its disk has space for the log, but not for the snapshot.
+            // The follower's disk has space for the log, but not for the snapshot.
             0 => {
                 let (room_for, lasts) = (Some(FileKind::Wal), timeout * 4);
                 lines.fault(back, Fault::FullDisk { target: follower, room_for, lasts });
             }
-            // Its disk hangs when the first pieces arrive.
+            // The follower's disk hangs when the first chunks arrive.
             1 => {
                 let by = rng.span(timeout, timeout * 12);
                 lines.fault(back, Fault::SlowDisk { target: follower, by, lasts: timeout * 3 });
@@ -199,7 +200,7 @@ impl Scenarios<'_> {
             _ => {}
         }
         if rng.below(3) == 0 {
-            // A byzantine peer adds wrong pieces to those of the leader.
+            // A byzantine peer mixes corrupt chunks in with the leader's chunks.
             lines.fault(back, Fault::ByzantinePeer { target: follower, lasts: timeout * 3 });
         }
         self.burst(rng, (back, timeout * 3), timeout / 20, (90, timeout * 3), lines);
@@ -256,7 +257,7 @@ impl Scenarios<'_> {
     }
 
     /// The last batch that a disk syncs before a crash has large values with many zeroes, and is
-    /// damaged before the next start.
+    /// damaged before the next start. (A sector of zeroes looks as if it was never written.)
     fn damaged_last_batch(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let Some(victim) = self.victim(rng) else { return };
         let mut then = at;
@@ -369,7 +370,7 @@ mod tests {
             self.plan.faults.iter().filter_map(|it| select(it.at, &it.what)).collect()
         }
 
-        /// The only selected fault.
+        /// Like `all`, but asserts that `select` matches exactly one fault.
         fn one<T>(&self, select: impl Fn(Duration, &Fault) -> Option<T>) -> T {
             let mut all = self.all(select);
             assert_eq!(all.len(), 1, "{}", self.plan);
@@ -517,7 +518,7 @@ mod tests {
             });
             assert!(crashes_at < damaged_at && damaged_at < restarts_at);
             assert!(scenario.plan.ops.iter().any(|op| op.at < crashes_at));
-            // Of even size, so that half of the value is zeroes.
+            // The application fills half of a large value with zeroes if its size is even.
             let fits = |op: &ClientOp| op.kind == OpKind::Put && 4_000 <= op.size;
             assert!(scenario.plan.ops.iter().all(|op| fits(&op.what) && op.what.size % 2 == 0));
         }

@@ -1,8 +1,9 @@
 //! Shrinks a failing plan: fewer faults and requests and smaller numbers, but the same broken rule.
 //!
-//! First, everything after the failure and long before it is removed, and settings are replaced by
-//! their defaults. Then large blocks of lines are removed, then smaller ones, down to single lines
-//! (delta debugging). Finally numbers are reduced. All of this is repeated until nothing changes.
+//! First, the lines (faults and requests) after the failure or long before it are removed, and
+//! settings are replaced by their defaults. Then large blocks of lines are removed, then smaller
+//! ones, down to single lines (delta debugging). Finally numbers are reduced. All of this is
+//! repeated until nothing changes.
 //!
 //! Removing a line changes the random choices in the rest of the run. So a plan with few lines is
 //! tried with several seeds before it is discarded. The caller limits the time, because this module
@@ -78,8 +79,8 @@ where
     Run: FnMut(&Plan) -> (Option<Violation>, Duration),
     Over: FnMut() -> bool,
 {
-    /// Replaces the best plan by the candidate if that breaks the same rule with the same seed or
-    /// one of the next ones. Returns whether it did.
+    /// Replaces the best plan by `candidate` if `candidate` breaks the same rule, with the current
+    /// seed or one of the next few seeds. Returns whether the plan was replaced.
     fn attempt(&mut self, best: &mut Best, candidate: Plan) -> bool {
         if candidate == best.plan {
             return false;
@@ -109,8 +110,8 @@ where
         plan.ops.retain(|it| it.at <= end);
         plan.fault_phase = plan.fault_phase.min(end);
         if !self.attempt(best, plan.clone()) {
-            // The failure may depend on the end of the fault phase, which is then moved close to
-            // the last line.
+            // The failure may occur only after the fault phase has ended. Try ending the phase
+            // shortly after the last line instead.
             let last = |plan: &Plan| {
                 let faults = plan.faults.iter().map(|it| it.at);
                 faults.chain(plan.ops.iter().map(|it| it.at)).max().unwrap_or_default()
@@ -166,7 +167,7 @@ where
         }
     }
 
-    /// Replaces settings by their defaults, and makes the cluster small and formed.
+    /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
     fn reset_settings(&mut self, best: &mut Best) {
         let changes: [fn(&mut Plan); 11] = [
             |plan| plan.clusters = 1,
@@ -229,7 +230,7 @@ where
 fn smallest(value: &Value) -> Value {
     match value.as_str() {
         None if value.is_number() => 0.into(),
-        // What a crash does to data that was not synced.
+        // The values of `CrashLoss`: what a crash does to data that was not synced.
         Some("some" | "garbage") => "nothing".into(),
         Some(_) if duration::deserialize(value).is_ok() => "0s".into(),
         _ => value.clone(),
@@ -245,8 +246,8 @@ mod tests {
         Some(Violation { rule, what: String::new() })
     }
 
-    /// If shrinking removed a machine or cluster that a fault names, the run would panic, and that
-    /// looks like a broken rule I20.
+    /// If shrinking removed a machine or cluster that a fault names, the run would panic, which
+    /// would be mistaken for the original violation of rule I20 (no panics).
     #[test]
     fn machines_and_clusters_that_a_line_names_are_kept() {
         for (settings, target) in
@@ -258,12 +259,12 @@ mod tests {
             let run = |plan: &Plan| {
                 (violation(Rule::I20).filter(|_| !plan.faults.is_empty()), Duration::from_secs(2))
             };
-            let shrunk = shrink(&plan, run, || false).expect("it fails").plan;
+            let shrunk = shrink(&plan, run, || false).expect("the plan fails").plan;
             assert_eq!((shrunk.clusters, shrunk.voters), (plan.clusters, plan.voters));
         }
     }
 
-    /// A fake run. It breaks I6 if the plan has a crash and two deletes, and another rule
+    /// A fake run. It breaks rule I6 if the plan has a crash and two deletes, and another rule
     /// otherwise.
     fn fake_run(plan: &Plan) -> (Option<Violation>, Duration) {
         let deletes = plan.ops.iter().filter(|op| op.what.kind == OpKind::Delete).count();
@@ -276,13 +277,13 @@ mod tests {
     fn failing() -> Plan {
         (0..)
             .map(generate)
-            .find(|plan| fake_run(plan).0.expect("always").rule == Rule::I6)
+            .find(|plan| fake_run(plan).0.expect("every fake run fails").rule == Rule::I6)
             .expect("some plan has crashes and deletes")
     }
 
     #[test]
     fn lines_that_do_not_matter_are_removed() {
-        let shrunk = shrink(&failing(), fake_run, || false).expect("it fails");
+        let shrunk = shrink(&failing(), fake_run, || false).expect("the plan fails");
         assert_eq!(shrunk.violation.rule, Rule::I6);
         assert_eq!((shrunk.plan.faults.len(), shrunk.plan.ops.len()), (1, 2));
         assert_eq!(shrunk.plan.settings, Settings::default());
@@ -306,8 +307,8 @@ mod tests {
             left -= 1;
             left <= 0
         };
-        let shrunk = shrink(&failing(), fake_run, over).expect("it fails");
-        assert_eq!(fake_run(&shrunk.plan).0.expect("still").rule, Rule::I6);
+        let shrunk = shrink(&failing(), fake_run, over).expect("the plan fails");
+        assert_eq!(fake_run(&shrunk.plan).0.expect("the shrunk plan fails").rule, Rule::I6);
         assert!(shrunk.runs <= 21);
     }
 }

@@ -139,7 +139,7 @@ pub(super) mod duration {
         parse(&word).ok_or_else(error)
     }
 
-    /// Formats a duration in the largest unit that is not longer than it.
+    /// Formats a duration in the largest unit that gives a number of at least 1.
     pub(in crate::plan) struct Text(pub(in crate::plan) Duration);
 
     impl Display for Text {

@@ -37,7 +37,8 @@ struct PageData {
     in_flight: BTreeMap<CopyId, InFlight>,
     /// `[machine, time, role, term]`, at each change.
     roles: Vec<Value>,
-    /// `[machine, time, last, durable, committed, applied, snapshot]`, at each change.
+    /// `[machine, time, last, durable, committed, applied, snapshot]`: the log indexes, at each
+    /// change.
     cursors: VecDeque<Value>,
     /// `[start, end, text, machine]`.
     faults: Vec<Value>,
@@ -54,7 +55,7 @@ struct PageData {
     truncated: bool,
 }
 
-/// A copy of a message on its way.
+/// A message in flight. The network may duplicate a message, so each copy is tracked separately.
 struct InFlight {
     from: Machine,
     to: Machine,
@@ -143,7 +144,7 @@ impl<A: App> Observer<A> for PageObserver {
                 MachineEvent::Started { .. } | MachineEvent::Stepped | MachineEvent::Resumed => {
                     data.record_state(at, *machine, view);
                 }
-                // Only a second process was refused, and the first one keeps running.
+                // A second process could not lock the directory. The node itself keeps running.
                 MachineEvent::Exited(Exit::Locked) => {}
                 MachineEvent::Crashed | MachineEvent::Exited(_) => {
                     data.record_role(at, *machine, "down", 0);
@@ -186,7 +187,7 @@ impl<A: App> Observer<A> for PageObserver {
             }
             TraceEvent::Fault { number, fault, on } => {
                 match data.open_faults.remove(number) {
-                    // A triggered fault has waited until now, and has its effect at once.
+                    // A triggered fault is reported twice: armed, then fired. End its first row.
                     Some(place) => data.faults[place][1] = json!(at),
                     None => drop(data.open_faults.insert(*number, data.faults.len())),
                 }
@@ -247,7 +248,8 @@ impl PageData {
         }
     }
 
-    /// Adds a copy that ended at this time. `lost` is the reason if it was lost.
+    /// Adds a row for a message that arrived or was lost at `ended`. `lost` is the reason for a
+    /// loss, and empty for a delivered message.
     fn record_message(&mut self, copy: &InFlight, ended: u64, lost: &str) {
         let InFlight { from, to, sent, kind, text, .. } = copy;
         self.messages.push_back(json!([from.0, to.0, sent, ended, kind, text, lost]));
@@ -276,8 +278,8 @@ fn loss_text(why: Loss) -> &'static str {
     }
 }
 
-/// The first machine that the text of a violation names. The low digit of a node id such as `n2` is
-/// the number of its machine, even after a wipe.
+/// The first machine that the text of a violation names. The last hex digit of a node id such as
+/// `n2` is the number of its machine, even after a disk wipe has given the node a new id.
 fn machine_in(what: &str) -> Option<u64> {
     let mut words = what.split(|c: char| !c.is_alphanumeric());
     words.find_map(|word| {

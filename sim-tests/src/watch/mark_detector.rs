@@ -25,7 +25,7 @@ pub struct MarkDetector {
     /// The first candidate of each term of a cluster.
     candidates: BTreeMap<(Cluster, Term), Machine>,
     elections: Elections,
-    /// By operation: the elections before it began, and whether it is a write.
+    /// By operation id: the election counts when the operation began, and whether it is a write.
     begun: Vec<(Elections, bool)>,
     /// By leader and follower: the term and the index of the last acknowledgement.
     acknowledged: BTreeMap<(Machine, NodeId), (Term, Index)>,
@@ -40,7 +40,7 @@ struct MachineState {
     role: Option<RoleName>,
     term: Term,
     committed: Index,
-    /// The last term it led.
+    /// The last term in which this node was the leader.
     led: Option<Term>,
     /// The last index that was handed to the disk.
     issued: Index,
@@ -52,9 +52,9 @@ struct MachineState {
     unsynced_vote: Option<WriteId>,
     /// It is receiving a snapshot.
     is_receiving: bool,
-    /// The last piece of a snapshot that it received: the position of the snapshot, and the offset
-    /// at which the piece ended.
-    last_piece: (LogPosition, u64),
+    /// The last snapshot chunk that this node received: the position of the snapshot, and the
+    /// offset at which the chunk ended.
+    last_chunk: (LogPosition, u64),
     /// Whether the last node that asked it for a pre-vote had an older log.
     asked_with_older_log: bool,
 }
@@ -183,7 +183,7 @@ impl MarkDetector {
                 self.hit_if(Mark::SnapshotTooLate, meta.position.index <= log.committed());
                 let end = offset + data.len() as u64;
                 let (last_position, last_end) =
-                    std::mem::replace(&mut self.machine_state(to).last_piece, (meta.position, end));
+                    std::mem::replace(&mut self.machine_state(to).last_chunk, (meta.position, end));
                 let is_repeated =
                     last_position == meta.position && 0 < *offset && *offset < last_end;
                 self.hit_if(Mark::PieceRepeated, is_repeated);
@@ -240,7 +240,8 @@ impl MarkDetector {
                     !asked_with_older_log && raft.leader().is_some(),
                 );
             }
-            // An answer to an older term says nothing about the log.
+            // `prev` is 0 in the reply to an append of an older term, which says nothing about the
+            // log.
             Body::AppendReply { result: AppendResult::Conflict { prev, .. } }
                 if Index::ZERO < *prev =>
             {
@@ -254,7 +255,7 @@ impl MarkDetector {
 
     fn issued<A: App>(&mut self, machine: Machine, write: &Write, view: &dyn View<A>) {
         let me = view.node(machine);
-        let learns = view
+        let is_learner = view
             .replica(machine)
             .is_some_and(|replica| replica.raft().log().membership().learners().contains_key(&me));
         let machine_state = self.machine_state(machine);
@@ -282,7 +283,7 @@ impl MarkDetector {
             self.hit_if(Mark::TruncatedAndAppended, !write.entries.is_empty());
         }
         let installs = write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_)));
-        self.hit_if(Mark::LearnerCaughtUp, learns && installs);
+        self.hit_if(Mark::LearnerCaughtUp, is_learner && installs);
     }
 
     fn persisted(&mut self, machine: Machine, writes: &[Write]) {
@@ -343,7 +344,8 @@ fn leader_term<A: App>(view: &dyn View<A>, machine: Machine) -> Option<Term> {
     (raft.role_name() == RoleName::Leader).then(|| raft.term())
 }
 
-/// Whether a log that ends with `one` is older than one that ends with `other` (thesis 3.6.1).
+/// Whether a log that ends with `one` is older than one that ends with `other` (Ongaro's Raft
+/// thesis, section 3.6.1).
 fn is_older(one: LogPosition, other: LogPosition) -> bool {
     (one.term, one.index) < (other.term, other.index)
 }
@@ -354,7 +356,7 @@ mod tests {
     use crate::kv::Kv;
     use crate::run::run;
 
-    /// Each of two clusters has a leader, which is nothing rare.
+    /// Two leaders in different clusters must not count as `Mark::TwoLeadersAtOnce`.
     #[test]
     fn the_leader_of_another_cluster_is_no_rival() {
         let plan = r#"{"clusters":2,"voters":1,"fault_phase":"5s"}"#.parse().expect("a plan");

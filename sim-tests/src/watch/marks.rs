@@ -1,5 +1,5 @@
-//! Marks: rare situations that have to occur in some run. If one never occurs, the faults test less
-//! than expected.
+//! Marks: rare situations that have to occur in some run. A mark is "hit" when its situation
+//! occurs. A mark that no run hits shows a gap in what the simulation tests.
 //!
 //! Examples are a leader that crashes between a write and its sync, or a node that adopts the
 //! membership of a peer. CI fails unless all marks are hit.
@@ -50,9 +50,9 @@ described_enum! {
     MembershipNotChanged,
     /// after the faults, all changes of the membership ended and all members caught up
     Healed,
-    /// a start found a snapshot
+    /// a starting node found a snapshot
     RecoveredFromSnapshot,
-    /// a start found damage
+    /// a starting node found damaged data
     DamageFound,
     /// a disk failed and its process exited
     StorageFailed,
@@ -130,7 +130,7 @@ described_enum! {
     NewerFileRefused,
     /// a file with valid checksums that contradicts itself was refused
     ContradictoryFileRefused,
-    /// a start ignored a wrong snapshot
+    /// a starting node ignored a wrong snapshot
     IgnoredWrongSnapshot,
     /// a node started again with a wiped disk
     RestartedAfterWipe,
@@ -146,7 +146,7 @@ described_enum! {
     LinkFull,
     /// a disk without space for snapshots synced the log
     LogSyncedWithoutSnapshots,
-    /// a cluster without faults was checked before the end of the faults
+    /// a cluster's liveness was checked in a calm period between faults
     CheckedBetweenFaults,
     /// a message arrived more than a minute after it was sent
     ArrivedAfterAMinute,
@@ -163,7 +163,8 @@ described_enum! {
     /// a message had a term that no cluster reaches
     AbsurdTermArrived,
 
-    // `MarkDetector` finds these in the events of a run. The simulated world notes those above.
+    // `MarkDetector` finds the marks below in the events of a run. The simulated world itself
+    // records the marks above.
     /// a leader crashed after a sync, before its replica knew of it
     LeaderCrashedAfterSync,
     /// a follower crashed after its sync and before it acknowledged
@@ -176,9 +177,9 @@ described_enum! {
     LeaderDiskFailed,
     /// a follower's disk failed
     FollowerDiskFailed,
-    /// a start found less than had been written
+    /// a restarted node found fewer entries than it had written
     UnsyncedLost,
-    /// a start found more than had been synced
+    /// a restarted node found more entries than it had synced
     UnsyncedKept,
     /// synced entries were truncated
     SyncedEntriesTruncated,
@@ -188,7 +189,7 @@ described_enum! {
     TruncatedAndAppended,
     /// a candidate with an older log asked for a vote
     OlderLogAskedForVote,
-    /// a pre-vote was refused because the log was older
+    /// a pre-vote was refused because the candidate's log was older
     PreVoteRefusedByLog,
     /// a pre-vote was refused because there was a leader
     PreVoteRefusedByLeader,
@@ -216,7 +217,7 @@ described_enum! {
     AppendRepeated,
     /// an append had a commit index beyond the entries that it verified
     CommitAheadOfAppend,
-    /// entries of older terms were committed with one of the leader's own
+    /// entries of older terms were committed together with an entry of the leader's own term
     OlderTermCommitted,
     /// an entry was committed before the leader's own disk had it
     CommittedAheadOfLeaderDisk,
@@ -254,7 +255,7 @@ impl Marks {
         self.0 |= 1 << mark as u32;
     }
 
-    /// Whether it occurred.
+    /// Whether the situation occurred.
     pub fn has(self, mark: Mark) -> bool {
         self.0 >> mark as u32 & 1 == 1
     }

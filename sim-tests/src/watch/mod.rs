@@ -1,8 +1,9 @@
-//! Observers of a run. Whenever something happens, every [`Observer`] gets a `TraceEvent` at once,
-//! and may read the state of all machines through a [`View`].
+//! Observers of a run. Whenever something happens in the simulation, every [`Observer`] is called
+//! immediately with a `TraceEvent`, and may read the state of all machines through a [`View`].
 //!
-//! Observers never change a run. This folder has those for the transcript, the HTML page and the
-//! marks. The observers that can fail a run are in `checkers`.
+//! Observers never modify the simulated system. The observers in this module write the transcript
+//! (a text log of the run), build the HTML page, and collect coverage marks. The observers that
+//! check rules, and so can fail a run, are in `checkers`.
 
 pub(crate) mod html;
 pub(crate) mod mark_detector;
@@ -33,22 +34,22 @@ pub trait Observer<A: App> {
     /// The rule that was broken, and how.
     fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult;
 
-    /// The marks this observer has hit.
+    /// The coverage marks (rare situations that some run must reach) that this observer has seen.
     fn marks(&self) -> Marks {
         Marks::default()
     }
 }
 
-/// The state that observers may read during an event.
+/// Read-only access to the simulated machines, for an observer that is handling an event.
 pub trait View<A: App> {
     /// The plan of the run.
     fn plan(&self) -> &Plan;
 
-    /// The id of the disk in this machine; 0 before its first start.
+    /// The node id stored on this machine's disk; 0 before the node first starts.
     fn node(&self, machine: Machine) -> NodeId;
 
-    /// The replica on this machine; `None` while no process runs, or the process has no cluster
-    /// yet.
+    /// The replica on this machine; `None` while no process runs, or the node has not formed or
+    /// joined a cluster yet.
     fn replica(&self, machine: Machine) -> Option<&Replica<ObservedState<A>>>;
 
     /// The disk in this machine.
@@ -57,10 +58,10 @@ pub trait View<A: App> {
     /// The storage statistics of the node on this machine.
     fn storage(&self, machine: Machine) -> Option<StorageStats>;
 
-    /// How many inputs and writes are queued in the node on this machine.
+    /// How many messages, requests and log writes are queued in the node on this machine.
     fn waiting_inputs(&self, machine: Machine) -> usize;
 
-    /// The machine whose disk has this id, if there is one.
+    /// The machine whose disk stores this node id, if there is one.
     fn machine_of(&self, node: NodeId) -> Option<Machine> {
         self.plan().machines().find(|machine| self.node(*machine) == node)
     }

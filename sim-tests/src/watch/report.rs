@@ -27,7 +27,8 @@ pub struct Report {
     /// Seeds that committed at least [`COMMITTED_MIN`] entries.
     busy: u64,
     marks: Marks,
-    /// In how many seeds each mark was hit, in the order of [`Mark::ALL`].
+    /// How many seeds hit each coverage mark (a rare situation that some run must reach), in the
+    /// order of [`Mark::ALL`].
     hits: Vec<u64>,
     /// The simulated time of each run.
     spans: Vec<Duration>,
@@ -59,13 +60,13 @@ impl Report {
         }
     }
 
-    /// Notes that a second run of this plan had another result.
+    /// Notes that a second run of this plan had a different result.
     pub fn add_nondeterministic(&mut self, plan: &Plan) {
         self.nondeterministic.push(plan.seed);
     }
 
-    /// How many seeds broke a rule, or had another result in their second run. A seed
-    /// that did both counts twice.
+    /// How many seeds broke a rule, or had a different result in their second run. A seed that did
+    /// both counts twice.
     pub fn failed_seeds(&self) -> usize {
         self.failures.len() + self.nondeterministic.len()
     }

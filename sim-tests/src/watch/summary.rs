@@ -8,8 +8,8 @@ use crate::rules::Violation;
 /// How one run ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunSummary {
-    /// A hash of all events, all frames and the final states. The same plan always gives the same
-    /// hash.
+    /// A hash of all events, all network frames and the final states. The same plan always gives
+    /// the same hash.
     pub hash: u128,
     /// The first rule that was broken; the run ended there.
     pub failure: Option<Violation>,
@@ -17,14 +17,14 @@ pub struct RunSummary {
     pub ended: Time,
     /// The number of events of each kind.
     pub counts: Counts,
-    /// The marks it hit.
+    /// The coverage marks (rare situations that some run must reach) that this run hit.
     pub marks: Marks,
 }
 
 /// How often things happened in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Events taken from the queue.
+    /// Events taken from the simulator's event queue.
     pub events: u64,
     /// Messages sent by replicas.
     pub messages: u64,

@@ -12,7 +12,7 @@ use raft_core::write::{Recovered, SnapshotMeta, Write};
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Fault, Machine, MachineSet};
 
-/// Numbers the copies of messages on the network: a duplicated message has two.
+/// Identifies one copy of a message on the network. A duplicated message has two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopyId(pub u64);
 
@@ -34,7 +34,7 @@ pub enum TraceEvent<'a, A: App> {
     /// A client got an answer, or gave up.
     OpEnded { op: OpId, client: u8, end: &'a OpEnd<A> },
 
-    // Faults. `number` is their place among the faults of the plan.
+    // Faults. `number` is an index into `Plan::faults`.
     /// A fault is injected. `on` is the machine that it affects, if it has a single target and the
     /// target exists now.
     Fault { number: usize, fault: &'a Fault, on: Option<Machine> },
@@ -53,8 +53,8 @@ pub enum TraceEvent<'a, A: App> {
 #[derive(Debug)]
 pub enum MachineEvent<'a> {
     // Processes.
-    /// A process has started and read its disk, which has the id `node`. `recovered` is `None` if
-    /// the disk belongs to no cluster yet.
+    /// A process has started and read its disk, which stores the node id `node`. `recovered` is
+    /// `None` if the disk belongs to no cluster yet.
     Started { node: NodeId, recovered: Option<&'a Recovered> },
     /// The node has formed or joined a cluster, and its disk has recorded that durably. `Started`
     /// follows.
@@ -75,8 +75,8 @@ pub enum MachineEvent<'a> {
     Received,
     /// The replica has processed everything that had arrived. The work that it requests follows.
     Stepped,
-    /// A write was handed to the log thread. Each entry of a log appears in one of these events or
-    /// in `Started`.
+    /// A write was handed to the log thread. Each entry of a log appears in a `WriteIssued` or
+    /// `Started` event.
     WriteIssued(&'a Write),
     /// The disk has synced these writes. The replica does not know it yet.
     Persisted(&'a [Write]),
@@ -84,23 +84,24 @@ pub enum MachineEvent<'a> {
     Applied {
         at: LogPosition,
         command: &'a Bytes,
-        /// Digest of this reply and all before it since the last `Restored`.
+        /// Digest of the state machine's replies to this command and to all earlier commands since
+        /// the last `Restored`.
         replies_digest: u64,
-        /// Digest of the whole state after the command, at some indexes.
+        /// Digest of the whole state after the command. Computed only at some indexes.
         state_digest: Option<u64>,
     },
     /// The state machine was restored from a snapshot.
     Restored { meta: &'a SnapshotMeta, state_digest: u64 },
     /// The replica sent a message. A [`TraceEvent::InFlight`] follows for each copy.
     Sent(&'a Message),
-    /// The core describes a decision. If the run is traced, it describes all of them, otherwise
-    /// only changes of role.
+    /// The consensus core describes a decision as text. In a traced run it describes every
+    /// decision, otherwise only changes of role.
     Note(&'a Note),
 
     // Snapshots that a node writes of its own state, by the position of their last entry.
-    /// The node begins to write one.
+    /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
-    /// The snapshot is durable. A write that marks it in the log follows.
+    /// The snapshot is durable. A write that records the snapshot in the log follows.
     SnapshotWritten(&'a SnapshotMeta),
     /// The snapshot could not be written.
     SnapshotFailed(LogPosition),
@@ -115,7 +116,7 @@ pub enum OpEnd<A: App> {
         /// been applied. Real clients do not learn it.
         at: LogIndex,
     },
-    /// It was not carried out and will not be. Also for every read that failed.
+    /// The operation was not carried out and never will be. Every failed read also ends this way.
     NotApplied,
     /// The outcome is unknown: a write may still take effect at any time.
     Unknown,

@@ -26,8 +26,8 @@ const FAR: u64 = 1 << 40;
 pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> Option<Message> {
     let mut invalid = message.clone();
     if rng.below(8) == 0 {
-        // A node that accepted such a term might find no higher one for its next election. The
-        // codec refuses the last of them, and the node has to ignore the others.
+        // An absurdly high term: a node that accepted it might run out of terms for later
+        // elections. The codec refuses `u64::MAX`, and the node has to ignore the other two values.
         let ours = raft.term().max(message.term).0;
         invalid.term = Term(*rng.pick(&[ours + 2 * TERM_JUMP, 1 << 62, u64::MAX]));
         return Some(invalid);
@@ -38,14 +38,13 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         return Some(invalid);
     }
     if message.body.is_from_leader() && rng.coin() {
-        // The message that has just arrived came from the leader of the term. There is no other
-        // one.
+        // The same message from a different node, although a term has only one leader.
         invalid.from = other_member(message, raft);
         return Some(invalid);
     }
     match &mut invalid.body {
         Body::Append { prev, entries, .. } => match rng.below(3) {
-            // It contradicts a committed entry.
+            // The append contradicts a committed entry.
             0 => {
                 *prev = contradicting(raft, message.term)?;
                 entries.clear();
@@ -55,7 +54,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
                 let last = entries.last_mut()?;
                 last.position.term = Term(prev.term.0.checked_sub(1)?);
             }
-            // It changes the membership to no members at all.
+            // The append adds a membership that has no members.
             _ => {
                 let index = entries.last().map_or(prev.index, Entry::index).next();
                 let position = LogPosition::new(index, message.term);
@@ -72,7 +71,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
             let hint = LogPosition::ORIGIN;
             *result = match rng.below(3) {
                 0 => AppendResult::Conflict { prev: Index(FAR), hint },
-                // It rejects entries that it has acknowledged.
+                // The follower rejects entries that it has already acknowledged.
                 1 => AppendResult::Conflict { prev: Index::ZERO, hint },
                 _ => AppendResult::Matched(Index(FAR)),
             };
@@ -85,8 +84,8 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         Body::InstallSnapshot { meta, offset, data } => match rng.below(4) {
             0 => data.clear(),
             1 => meta.membership = Membership::default(),
-            // The next piece, with wrong bytes. The receiver notices it only when the snapshot is
-            // complete.
+            // The next chunk, with wrong bytes. The receiver notices the corruption only when the
+            // snapshot is complete.
             _ => {
                 *offset += data.len() as u64;
                 let left = meta.body_bytes.saturating_sub(*offset).min(data.len() as u64);
@@ -224,7 +223,8 @@ mod tests {
         format!("{} {:?} {:?} {cursors:?} {peers:?}", raft.term(), raft.vote(), raft.leader())
     }
 
-    /// After each kind of message, an invalid one changes nothing.
+    /// For several kinds of message: delivers a valid message, then an invalid variant of it, and
+    /// checks that the variant does not change the node's state.
     #[test]
     fn invalid_messages_change_nothing() {
         let to_follower = [

@@ -1,15 +1,15 @@
-//! Requests that nodes are working on.
+//! Calls: the requests that simulated nodes are working on.
 
 use raft_core::types::Time;
 
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{Cluster, Machine};
 
-/// The id of a request on one node. It is unique in the world.
+/// The id of a request on one node. It is unique across all simulated machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CallId(pub(super) u64);
 
-/// Who gets the answer of a call.
+/// The recipient of a call's answer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Caller {
     /// A client, for this operation.
@@ -25,7 +25,7 @@ pub(super) struct ActiveCall<A: App> {
     pub(super) machine: Machine,
     pub(super) call: A::Call,
     pub(super) caller: Caller,
-    /// By the clock of the node's machine.
+    /// The request's deadline, measured by the local clock of `machine`.
     pub(super) deadline: Time,
     pub(super) stage: CallStage,
     /// For a write, the index of its entry. For a read, the last applied index of the state that
@@ -33,13 +33,14 @@ pub(super) struct ActiveCall<A: App> {
     pub(super) at: LogIndex,
 }
 
-/// What an active call is waiting for. Times are virtual times of the world.
+/// What an active call is waiting for. Times are on the simulator's global clock, not on a
+/// machine's local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallStage {
-    /// The replica of its own node.
+    /// Waiting for the local replica.
     InReplica,
-    /// Another node, until this time.
+    /// Waiting until this time for the node to which the request was forwarded.
     Forwarded(Time),
-    /// The election of another leader, until this time.
+    /// Waiting until this time for a new leader to be elected.
     WaitingForLeader(Time),
 }

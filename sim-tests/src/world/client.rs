@@ -9,10 +9,10 @@ use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Machine};
 
 pub(super) struct Client<A: App> {
-    /// Operations that are due and wait until the open one has ended.
+    /// Operations that are due and wait until the open operation has ended.
     pub(super) queue: VecDeque<ClientOp>,
     pub(super) open: Option<OpenOp<A>>,
-    /// The machine it sends requests to.
+    /// The machine that the client sends requests to.
     pub(super) target: Machine,
     /// The last answer about each key.
     pub(super) last_answers: BTreeMap<u16, A::Answer>,
@@ -29,15 +29,15 @@ pub(super) struct OpenOp<A: App> {
     pub(super) redirects: u8,
     /// How often the request was sent again although it may have been carried out.
     pub(super) repeats: u8,
-    /// When the client gives up waiting for the last of these attempts.
+    /// When the client gives up waiting for its latest attempt.
     pub(super) gives_up_at: Time,
 }
 
 /// The response to a client, or to a node that forwarded a request.
 #[derive(Clone, Debug)]
 pub(super) enum Response<A: App> {
-    /// The answer, and a log index: for a write, that of its entry; for a read, the last one that
-    /// was applied to the state that was read.
+    /// The answer, and a log index: for a write, the index of its entry; for a read, the last
+    /// applied index of the state that was read.
     Answer(A::Answer, LogIndex),
     /// The connection broke after the request had been sent.
     ConnectionBroken,

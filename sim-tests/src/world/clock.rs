@@ -1,5 +1,5 @@
-//! The monotonic clock of a machine. It may run too fast or too slow. Wall clocks are not
-//! simulated, because no node reads one.
+//! The monotonic clock of a machine. It may run too fast or too slow. "World time" is the
+//! simulator's exact global time. Wall clocks are not simulated, because no node reads one.
 
 use raft_core::types::Time;
 
@@ -9,7 +9,7 @@ pub struct Clock {
     world: u64,
     /// The time that the clock showed then.
     local: u64,
-    /// How much too fast the clock runs, in parts per million.
+    /// The drift in parts per million; positive if the clock runs fast.
     ppm: i32,
 }
 
@@ -36,8 +36,8 @@ impl Clock {
         Time(self.local + (passed * (MILLION + i128::from(self.ppm)) / MILLION) as u64)
     }
 
-    /// The first time of the world at which the clock shows `local` or more. If it showed that
-    /// before the last change of the drift, the result is the time of that change.
+    /// The earliest world time at which the clock shows `local` or more. If the clock reached
+    /// `local` before the last change of the drift, the result is the time of that change.
     pub fn world_time(&self, local: Time) -> Time {
         if local == Time::NEVER {
             return local;

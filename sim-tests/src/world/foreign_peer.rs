@@ -1,9 +1,9 @@
-//! Messages from a node of another cluster that sends to an address of this one. They are of a
-//! later term.
+//! Simulates a foreign peer: a node of another cluster that sends messages to a node of this
+//! cluster by mistake. Its messages have a higher term.
 //!
-//! Half of the frames imitate another version of the program: their checksum is valid, but the
-//! content of most is malformed or contradictory. The codec has to refuse a frame, or decode the id
-//! of the other cluster.
+//! Half of the frames imitate another version of the program: their checksum is valid, but most
+//! have malformed or contradictory content. For every frame, the codec must either refuse it or
+//! report the id of the other cluster.
 
 use bytes::{BufMut, BytesMut};
 use raft_core::codec::encode_frame;
@@ -12,12 +12,12 @@ use raft_core::types::{ClusterId, Term};
 
 use crate::rng::Rng;
 
-/// Offsets in a frame. It begins with its length, at 0.
+/// Offsets in a frame. The length field is at offset 0.
 const CRC_AT: usize = 4;
 const HEAD_LEN_AT: usize = 8;
 const HEAD_AT: usize = 12;
 
-/// The frame of a similar message, from another cluster and a later term.
+/// Encodes a message like `message`, but with a higher term and a cluster id other than `cluster`.
 pub(super) fn frame_like(cluster: ClusterId, message: &Message, rng: &mut Rng) -> BytesMut {
     let mut message = Message { term: Term(message.term.0 + 7), ..message.clone() };
     let is_other_version = rng.coin();
@@ -42,7 +42,7 @@ fn contradict(message: &mut Message, rng: &mut Rng) {
     }
 }
 
-/// Changes most frames, and then corrects the length and the checksum.
+/// Corrupts the frame in four out of five calls, then makes its length and checksum valid again.
 fn garble(frame: &mut BytesMut, rng: &mut Rng) {
     match rng.below(5) {
         0 => frame.put_bytes(7, 3),

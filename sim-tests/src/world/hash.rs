@@ -2,7 +2,7 @@
 
 use twox_hash::XxHash64;
 
-/// Two halves of 64 bits. Every added word changes both.
+/// A 128-bit hash, kept as two 64-bit halves. Every call of `add` changes both halves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunHash {
     a: u64,

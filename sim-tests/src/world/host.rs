@@ -1,10 +1,10 @@
 //! A machine and the process that runs on it.
 //!
 //! The process does the same as the daemon: it opens its data directory, forms a cluster if it has
-//! none, and runs a `Replica` over a `LogWriter` and a `PieceReader`. Where the daemon has threads
-//! (raft, log, segments, removal, snapshot writer, snapshot reader), a field here holds the current
-//! work. A storage call takes effect when its time is over. If the process crashes before that,
-//! only a part of the call is done.
+//! none, and runs a `Replica` over a `LogWriter` and a `PieceReader`. For each thread of the daemon
+//! (raft, log, segments, removal, snapshot writer, snapshot reader), a field of `RunningNode` holds
+//! the work in progress. A storage call takes effect at the end of its simulated duration. If the
+//! process crashes before that, only part of the call is carried out.
 //!
 //! This file has the types and small queries. `events/` has the code that changes them.
 
@@ -52,13 +52,13 @@ pub(super) struct Host<A: App> {
     pub(super) faults: LastingFaults,
     /// When a fault of the plan last kept the disk so full that the log had no space.
     pub(super) log_was_full: Option<Time>,
-    /// The disk was damaged, so the node need not come back.
+    /// The disk was damaged, so the node is not required to recover.
     pub(super) damaged: bool,
     /// How the process is started.
     pub(super) flags: StartFlags,
-    /// The process is started with another name for its address.
+    /// The process is started with an alias (a second host name) as its address.
     pub(super) has_alias: bool,
-    /// How often the disk was replaced by an empty one.
+    /// How many times the disk was replaced by an empty one.
     pub(super) wipes: u64,
     /// The random stream for durations and seeds of this machine.
     pub(super) rng: Rng,
@@ -68,30 +68,30 @@ pub(super) struct Host<A: App> {
 /// this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartFlags {
-    /// Not at all: no operator has added this machine to a cluster yet.
+    /// The process is not started: no operator has added this machine to a cluster yet.
     Unused,
     /// With `--peers`: the machines that form the cluster.
     Peers,
-    /// With `--join`, and with `--learner` unless it is to vote.
+    /// With `--join`, plus `--learner` if `votes` is false.
     Join { votes: bool },
 }
 
-/// What the active faults of a machine change for as long as they last.
+/// The combined effects of the faults that are currently active on a machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LastingFaults {
     pub(super) is_disk_full: bool,
-    /// Files of this kind find space on the full disk.
+    /// Files of this kind can still be written while the disk is full.
     pub(super) room_for: Option<FileKind>,
     /// A storage call, or reading or writing a piece of a snapshot, takes this much longer.
     pub(super) disk_delay: Duration,
     /// Timers fire late, by up to this time.
     pub(super) timer_delay_max: Duration,
     pub(super) drops_answers: bool,
-    /// A node of another cluster sends messages here.
+    /// A node of another cluster sends messages to this machine.
     pub(super) has_foreign_peer: bool,
-    /// A peer of the same cluster sends messages here that break the protocol.
+    /// A peer in the same cluster sends this machine messages that violate the protocol.
     pub(super) has_byzantine_peer: bool,
-    /// What is wrong with the list of peers that the process is started with.
+    /// The mistake, if any, in the `--peers` list that the process is started with.
     pub(super) peer_list_error: Option<PeerListError>,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct FormingProcess {
     /// The earliest scheduled wake-up of `bootstrap`.
     pub(super) wake_at: Time,
     pub(super) known_cluster: KnownCluster,
-    /// When it last asked a member to add it to its cluster; 0 if never.
+    /// When the process last asked to be added to a cluster; 0 if never.
     pub(super) asked_at: Time,
 }
 
@@ -142,7 +142,7 @@ impl FormingProcess {
 pub(super) struct KnownCluster {
     /// `None` until all nodes have answered.
     pub(super) id: Option<ClusterId>,
-    /// Since when `id` has had this value.
+    /// When `id` last changed.
     pub(super) since: Time,
 }
 
@@ -168,15 +168,18 @@ pub(super) struct RunningNode<A: App> {
     pub(super) snapshot_job: Option<SnapshotJob>,
     pub(super) pieces: PieceReader,
     pub(super) read_jobs: VecDeque<ReadJob>,
+    /// The last id given to a proposal, a read or an admin request.
     pub(super) last_id: u64,
     pub(super) proposals: BTreeMap<ProposalId, CallId>,
     pub(super) reads: BTreeMap<ReadId, CallId>,
-    /// Calls that wait for another leader than the one beside them.
+    /// Calls (requests in progress) that wait for a leader change, each with the leader that was
+    /// known when it began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
     pub(super) leader: Option<NodeId>,
     pub(super) role: RoleName,
-    /// The position of the newest membership in its log, the term of its last committed entry, and
-    /// whether that membership is committed, as last noted.
+    /// The values that `note_membership` last saw, so that it can skip unchanged ones: the position
+    /// of the newest membership in the log, the term of the last committed entry, and whether that
+    /// membership is committed.
     pub(super) noted_membership: ((LogPosition, Term), bool),
     /// An operator is stopping the node, and will start it again after this time.
     pub(super) restart_after: Option<Duration>,
@@ -184,8 +187,8 @@ pub(super) struct RunningNode<A: App> {
     pub(super) stop_deadline: Option<Time>,
 }
 
-/// Everything that has arrived since the last pass of the raft thread. A pass processes the fields
-/// in this order.
+/// The inputs that wait for the next pass (one round of work of the raft thread). A pass processes
+/// the fields in this order.
 #[derive(Default)]
 pub(super) struct Inbox {
     /// Results of the node's own storage jobs.
@@ -215,7 +218,8 @@ pub(super) struct SnapshotJob {
     pub(super) is_complete: bool,
 }
 
-/// A part of a snapshot to be read: `Chunk` for a follower, `Piece` for the own state machine.
+/// A part of a snapshot to read: a `Chunk` to send to a follower, or a `Piece` to restore this
+/// node's state machine from.
 pub(super) enum ReadJob {
     Chunk(ChunkRequest),
     Piece(PieceRequest),
@@ -242,8 +246,8 @@ impl<A: App> Host<A> {
         }
     }
 
-    /// Opens the data directory as a process that starts now. In a fresh directory `random` becomes
-    /// the node id.
+    /// Opens the data directory as a newly started process would. In a fresh directory, `random`
+    /// becomes the node id.
     pub(super) fn open_dir(&self, machine: Machine, random: u64) -> Result<DataDir, StorageError> {
         DataDir::open(self.disk.handle()?, Some(&node_name(machine)), random)
     }
@@ -306,7 +310,7 @@ impl<A: App> RunningNode<A> {
     }
 
     /// Whether everything that the node accepted is synced and answered. A node with a full disk
-    /// counts as drained, because its writes cannot end.
+    /// counts as drained, because its writes can never finish.
     pub(super) fn is_drained(&self, local: Time) -> bool {
         let log = &self.log;
         let idle =
@@ -336,7 +340,7 @@ impl SnapshotJob {
             return Ok(None);
         };
         if self.is_complete {
-            let writer = self.writer.take().expect("it was just there");
+            let writer = self.writer.take().expect("the writer was checked above");
             return writer.finish().map(Some);
         }
         match self.source.next_piece() {

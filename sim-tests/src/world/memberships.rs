@@ -1,20 +1,21 @@
-//! The memberships of a cluster that may be in force, and what it can lose in all of them.
+//! Tracks the memberships that may be in force in a cluster, to decide which nodes the cluster can
+//! lose while keeping a quorum in every one of these memberships.
 
 use std::collections::BTreeMap;
 
 use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::types::{LogPosition, NodeId};
 
-/// The newest committed membership, and all later ones that a node has appended. Each of those may
-/// still be committed.
+/// The newest committed membership, and all later memberships that some node has appended and that
+/// may still be committed.
 #[derive(Default)]
 pub(super) struct Memberships {
     by_position: BTreeMap<LogPosition, Membership>,
 }
 
 impl Memberships {
-    /// The newest membership in the log of a node is at this position. The node knows that the log
-    /// is committed up to `committed`.
+    /// Records that the newest membership in some node's log is `membership`, at position `at`.
+    /// That node knows the log to be committed up to `committed`.
     pub(super) fn note(
         &mut self,
         at: LogPosition,
@@ -27,12 +28,12 @@ impl Memberships {
         }
         self.by_position.entry(at).or_insert_with(|| membership.clone());
         if at <= committed {
-            // Those that are not in this log can no longer be committed.
+            // Forget the memberships that are superseded or can no longer be committed.
             self.by_position.retain(|other, _| *other == at || committed < *other);
         }
     }
 
-    /// Whether no node has any yet.
+    /// Whether no node has a membership yet.
     pub(super) fn is_empty(&self) -> bool {
         self.by_position.is_empty()
     }
@@ -51,18 +52,18 @@ impl Memberships {
         })
     }
 
-    /// Whether the node is a member in one of them.
+    /// Whether the node is a member in any of the possible memberships.
     pub(super) fn contain(&self, node: NodeId) -> bool {
         self.by_position.values().any(|membership| membership.contains(node))
     }
 
-    /// Whether the node is to take the place of a voter.
+    /// Whether the node is a learner that is meant to replace a voter.
     pub(super) fn is_replacement(&self, node: NodeId) -> bool {
         let goals = self.by_position.values().filter_map(|it| it.learners().get(&node));
         goals.into_iter().any(|goal| matches!(goal, LearnerGoal::Replacement(_)))
     }
 
-    /// All voters of all of them.
+    /// The nodes that are voters in any of the possible memberships.
     pub(super) fn voters(&self) -> Vec<NodeId> {
         let all = self.by_position.values();
         let mut voters: Vec<NodeId> =
@@ -72,7 +73,7 @@ impl Memberships {
         voters
     }
 
-    /// Whether the nodes that `serve` are a quorum in each of them.
+    /// Whether the nodes for which `serves` is true form a quorum in every possible membership.
     pub(super) fn have_quorum(&self, serves: impl Fn(NodeId) -> bool) -> bool {
         self.by_position.values().all(|membership| {
             [membership.voters(), membership.outgoing()].into_iter().all(|voters| {
@@ -121,16 +122,16 @@ mod tests {
         memberships.note(at(1, 1), &voters(&[1, 2, 3]), at(5, 1));
         assert!(memberships.survive(|id| id == NodeId(3), None));
         assert!(!memberships.survive(|id| id != NodeId(3), None));
-        // A leader that is cut off has appended this one.
+        // An isolated leader has appended a membership at (7, 2), which is not committed.
         memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
         assert_eq!(memberships.only(), None);
         assert!(!memberships.survive(|id| id == NodeId(2), None));
-        // It can no longer be committed.
+        // Once (6, 3) is committed, the membership at (7, 2) can no longer be committed.
         memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(6, 3));
         memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
         assert!(memberships.survive(|id| id == NodeId(3), None));
         assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));
-        // This one is removed from all logs later.
+        // The membership at (9, 4) is appended, and later truncated from all logs.
         memberships.note(at(9, 4), &voters(&[1, 3]), at(8, 3));
         memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(9, 5));
         assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));

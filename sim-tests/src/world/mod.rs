@@ -1,4 +1,4 @@
-//! The simulated world: machines, network, clients and faults on one line of virtual time.
+//! The simulated world: machines, network, clients and faults on one virtual timeline.
 //!
 //! One thread takes events from one queue, ordered by virtual time, then by a random tie-break.
 //! Time jumps from event to event. The result of a run depends only on its plan: the same plan
@@ -57,7 +57,7 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
-    /// Whether replicas describe each decision.
+    /// Whether replicas emit a trace note for each decision.
     traced: bool,
     now: Time,
     queue: Queue,
@@ -67,46 +67,50 @@ pub struct World<A: App> {
     calls: BTreeMap<CallId, ActiveCall<A>>,
     last_call: CallId,
     last_copy: CopyId,
-    /// The packets in flight, by the number in their event, and the numbers that are free.
+    /// The packets in flight, indexed by the number in their `PacketArrived` event. `free_packets`
+    /// lists the unused slots.
     packets: Vec<Option<Packet<A>>>,
     free_packets: Vec<u32>,
     /// For each fault of the plan: the machine that it affects, while it is active.
     active_faults: Vec<Option<Machine>>,
-    /// The numbers of the faults that wait for their moment.
+    /// The indexes in `plan.faults` of the triggered faults that are waiting for a process to reach
+    /// a certain state.
     triggers: Vec<usize>,
-    /// When a node last answered that it would form this cluster.
+    /// For each node and cluster id: when the node last answered that it would form that cluster.
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
     memberships: Vec<Memberships>,
     progress: Vec<ClusterProgress>,
-    /// For each cluster: since when nothing has been wrong; `None` if something is.
+    /// For each cluster: the current period without faults; `None` while something is wrong.
     calm: Vec<Option<Calm>>,
     phase: Phase,
     /// The random stream for delays of clients, and for all choices without a stream of their own.
     rng: Rng,
-    /// A buffer that is reused to save allocations. It is empty between passes.
+    /// A buffer that `report_applied` reuses to save allocations. It is empty between calls.
     state_events: Vec<StateEvent>,
     observers: Vec<Box<dyn Observer<A>>>,
     violation: Option<Violation>,
     counts: Counts,
+    /// The coverage marks (rare situations that some run must reach) hit in this run.
     marks: Marks,
     hash: RunHash,
 }
 
 #[derive(Clone, Copy, Default)]
 struct ClusterProgress {
-    /// How often a node of it became the leader.
+    /// How many times a node of the cluster became the leader.
     elections: u64,
     /// The highest commit index of any node.
     committed: u64,
-    /// With several clusters: whether this one knows which keys it owns.
+    /// Whether the cluster knows which keys it owns. Only used in plans with several clusters.
     knows_its_keys: bool,
 }
 
 enum Phase {
     /// Faults are injected and clients send requests.
     Faults,
-    /// These clusters have to serve again, and then to heal.
+    /// The faults are over. Each listed cluster has to serve again with a quorum, and then with all
+    /// its members.
     Recovery(Vec<Recovery>),
     Done,
 }
@@ -119,7 +123,7 @@ impl<A: App> World<A> {
     ///
     /// # Panics
     ///
-    /// For a plan that cannot be run ([`Plan::refusal`]).
+    /// If the plan cannot be run ([`Plan::refusal`]).
     pub fn new(plan: Plan) -> World<A> {
         assert_eq!(plan.refusal(), None, "a plan that cannot be run");
         let stream = |name, number| Rng::stream(plan.seed, name, number);
@@ -162,7 +166,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Adds an observer. They are called in the order in which they were added.
+    /// Adds an observer. Observers are called in the order in which they were added.
     pub fn add_observer(&mut self, observer: Box<dyn Observer<A>>) {
         self.observers.push(observer);
     }
@@ -214,7 +218,8 @@ impl<A: App> World<A> {
         self.hash_final_states();
     }
 
-    /// Schedules the first starts and all lines of the plan.
+    /// Schedules the first start of each machine, the faults and client operations of the plan, and
+    /// the periodic events.
     fn begin(&mut self) {
         if self.plan.start == Start::Formed {
             self.plan.clusters().for_each(|cluster| self.form_cluster(cluster));
@@ -349,7 +354,8 @@ impl<A: App> World<A> {
         self.schedule_at(machine, self.now + after, what);
     }
 
-    /// The same, for a time that may be [`Time::NEVER`].
+    /// Like `schedule_on`, but at an absolute time. If `at` is [`Time::NEVER`], nothing is
+    /// scheduled.
     fn schedule_at(&mut self, machine: Machine, at: Time, what: ProcessEvent) {
         let incarnation = self.hosts[machine].incarnation;
         self.queue.push(at, Event::Process { machine, incarnation, what });
@@ -368,8 +374,8 @@ impl<A: App> World<A> {
         self.emit(TraceEvent::On(machine, event));
     }
 
-    /// Ends the run because of a broken rule that the world itself has found. Only the first one of
-    /// a run is kept.
+    /// Ends the run because the world itself, rather than an observer, found a broken rule. Only
+    /// the first violation of a run is kept.
     fn break_rule(&mut self, rule: Rule, what: String) {
         self.violation.get_or_insert(Violation { rule, what });
     }

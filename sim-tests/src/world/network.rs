@@ -19,7 +19,7 @@ pub(super) struct Network {
     rng: Rng,
     /// The current quality of each link; `None` if it is cut.
     quality: Vec<Option<LinkQuality>>,
-    /// When each link with a bandwidth will have carried everything that waits for it.
+    /// For each link with limited bandwidth: when it will have transmitted all queued messages.
     free_at: Vec<Time>,
     /// The faults in effect, oldest first.
     faults: Vec<LinkFault>,
@@ -40,17 +40,17 @@ struct LinkFault {
 pub(super) enum LinkEffect {
     Quality(LinkQuality),
     Cut,
-    /// A cut that flaps, while it is open.
+    /// A flapping (intermittent) cut, in the phase in which messages get through.
     OpenCut,
 }
 
 /// What happens to a message on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// It is lost.
+    /// The message is lost.
     Lost(Loss),
-    /// It arrives `after` this time from now. If it is duplicated, the second copy arrives `again`
-    /// from now. If `corrupt`, the first copy is damaged.
+    /// The message arrives with the delay `after`. If it is duplicated, `again` is the delay of the
+    /// second copy, also counted from now. If `corrupt`, the first copy is damaged.
     Arrives { after: Duration, again: Option<Duration>, corrupt: bool },
 }
 
@@ -58,7 +58,7 @@ pub(super) enum Route {
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 impl Network {
-    /// Good links between this many machines.
+    /// Creates a fault-free network for this many machines.
     pub(super) fn new(machines: usize, rng: Rng) -> Network {
         assert!(machines <= usize::from(MACHINES_MAX), "a `LinkSet` has a bit for each link");
         let links = machines * machines;
@@ -67,7 +67,8 @@ impl Network {
         Network { machines, rng, quality, free_at, faults: Vec::new() }
     }
 
-    /// Decides about a message of this size. `bytes` is 0 if it waits for no others.
+    /// Decides whether and when a message of `bytes` bytes arrives. With `bytes` 0, the message
+    /// bypasses the link's bandwidth limit and queue.
     pub(super) fn route(&mut self, now: Time, from: Machine, to: Machine, bytes: u64) -> Route {
         let link = self.link(from, to);
         let Some(quality) = self.quality[link] else {
@@ -110,13 +111,13 @@ impl Network {
         self.quality[self.link(from, to)].is_some()
     }
 
-    /// The fault with this number has this effect until [`Network::end`].
+    /// Applies `effect` to `links` until [`Network::end`] is called with the same fault `number`.
     pub(super) fn begin(&mut self, number: usize, links: LinkSet, effect: LinkEffect) {
         self.faults.push(LinkFault { number, links, effect });
         self.update_quality();
     }
 
-    /// A cut that flaps opens or closes.
+    /// Switches the flapping cut with this fault number between cut and connected.
     pub(super) fn toggle(&mut self, number: usize) {
         for fault in self.faults.iter_mut().filter(|it| it.number == number) {
             let is_open = matches!(fault.effect, LinkEffect::OpenCut);
@@ -130,7 +131,8 @@ impl Network {
         self.update_quality();
     }
 
-    /// The links that a plan selects. `resolve` returns the machine that is a target now.
+    /// The set of links that `links` describes. `resolve` maps a target, such as the leader, to its
+    /// current machine.
     pub(super) fn select(
         &self,
         links: Links,
@@ -159,7 +161,8 @@ impl Network {
             .fold(0, |set, (from, to)| set | 1 << self.link(from, to))
     }
 
-    /// Computes the quality of all links. If several faults change it, the newest counts.
+    /// Recomputes the quality of all links. A cut overrides any quality. If several faults set the
+    /// quality of a link, the newest fault wins.
     fn update_quality(&mut self) {
         for (link, quality) in self.quality.iter_mut().enumerate() {
             let mut effects = self.faults.iter().filter(|it| it.links >> link & 1 == 1);

@@ -14,19 +14,22 @@ pub(super) fn node_name(machine: Machine) -> String {
     format!("node{}", machine.0 + 1)
 }
 
-/// The "random" bits for the node id of the next data directory on this machine. They are readable
-/// and unique in the world: the low digit is the number of the machine.
+/// The "random" bits for the node id of the next data directory on this machine. The ids are unique
+/// in the simulation and easy to read: the last hex digit is the machine's number, counted from 1,
+/// and the other digits count the wipes of its disk.
 pub(super) fn fresh_id(machine: Machine, wipes: u64) -> u64 {
     wipes << 4 | (u64::from(machine.0) + 1)
 }
 
-/// The machine whose disk has this id. `None` for an id that no machine of this number can have.
+/// The machine on which this node id was created. `None` if the last hex digit of the id is not a
+/// valid machine number.
 pub(super) fn machine_of_node(id: NodeId) -> Option<Machine> {
     let number = (id.0 & 0xf) as u8;
     number.checked_sub(1).filter(|number| *number < MACHINES_MAX).map(Machine)
 }
 
-/// `has_alias`: the operator has given the node another name for its address.
+/// The identity of the node on this machine. With `has_alias`, its address starts with
+/// `ALIAS_PREFIX`.
 pub(super) fn identity(machine: Machine, id: NodeId, has_alias: bool) -> Identity {
     let prefix = if has_alias { ALIAS_PREFIX } else { "" };
     let address = format!("{prefix}{}", machine.address());

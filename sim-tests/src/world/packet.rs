@@ -15,26 +15,28 @@ use crate::watch::trace::CopyId;
 pub(super) enum Packet<A: App> {
     /// A message between replicas, encoded.
     Frame { copy: CopyId, from: Machine, to: Machine, sent: Time, frame: BytesMut },
-    /// A node asks another one for its identity. `incarnation` is that of the asking process.
+    /// A node asks another node for its identity. `incarnation` identifies the asking process, so
+    /// that a reply can be ignored after a restart.
     HelloRequest { from: Machine, to: Machine, incarnation: u32, purpose: HelloPurpose },
-    /// The answer to that.
+    /// The answer to a `HelloRequest`.
     HelloReply {
         to: Machine,
         incarnation: u32,
         purpose: HelloPurpose,
         answer: Result<Hello, String>,
     },
-    /// The node on machine `from`, which has no cluster, asks to be added to that of the receiver.
+    /// The node on machine `from`, which has no cluster, asks to be added to the receiver's
+    /// cluster.
     AdmissionRequest {
         from: Machine,
         to: Machine,
         incarnation: u32,
-        /// Whether it wants to become a voter.
+        /// Whether the joining node wants to become a voter.
         votes: bool,
-        /// How often the request was passed on.
+        /// How many times the request has been forwarded.
         hops: u8,
     },
-    /// The answer if the member knows no leader.
+    /// The answer to an `AdmissionRequest` that could not be forwarded to a leader.
     NotAdmitted { to: Machine, incarnation: u32 },
     /// A client's request.
     Request { client: u8, op: OpId, to: Machine, request: A::Request, timeout: Duration },
@@ -45,14 +47,14 @@ pub(super) enum Packet<A: App> {
         call: CallId,
         from: Machine,
         to: Machine,
-        /// The leader that has to serve it; `None`: any node on that machine.
+        /// The leader that must serve the request, or `None` if any node on machine `to` may.
         node: Option<NodeId>,
         request: A::Request,
-        /// How often the request has been forwarded, including this time.
+        /// How many times the request has been forwarded, including this time.
         hops: u8,
         timeout: Duration,
     },
-    /// The response to that.
+    /// The response to a `Forward`.
     ForwardResponse { call: CallId, response: Response<A> },
     /// A machine notices that the process of `node`, on machine `of`, has ended.
     PeerDown { to: Machine, of: Machine, node: NodeId },
@@ -61,14 +63,14 @@ pub(super) enum Packet<A: App> {
 /// Why a node asks another one for its identity.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum HelloPurpose {
-    /// It looks for its peers. The answer belongs to this request.
+    /// The asking node is looking for its peers. `request_id` matches the answer to its request.
     Bootstrap { request_id: u64 },
-    /// It leads a cluster to which the other node is to be added.
+    /// The asking node is a leader, and the other node has asked to join its cluster.
     Admission { votes: bool },
 }
 
 impl<A: App> Packet<A> {
-    /// The machine whose process receives it; `None` for responses.
+    /// The machine whose process receives the packet; `None` for `Response` and `ForwardResponse`.
     pub(super) fn receiver(&self) -> Option<Machine> {
         match self {
             Packet::Frame { to, .. }

@@ -13,8 +13,8 @@ use crate::rng::Rng;
 /// Something that will happen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Event {
-    /// An event of one process. It is ignored if the machine has another incarnation by then, and
-    /// waits while the process is paused.
+    /// An event of one process. It is ignored if the process has ended or restarted since (the
+    /// machine's `incarnation` differs), and is delayed while the process is paused.
     Process { machine: Machine, incarnation: u32, what: ProcessEvent },
     /// The packet with this number arrives.
     PacketArrived(u32),
@@ -22,13 +22,13 @@ pub(super) enum Event {
     Op(u32),
     /// A client gives up waiting for this operation.
     ClientTimeout(u8, u32),
-    /// The end of a wait or the deadline of a call.
+    /// A call (a request that a node is working on) reaches its deadline or the end of a wait.
     CallTimeout(CallId),
     /// The fault with this number in the plan begins.
     Fault(u32),
     /// The fault with this number is over.
     FaultOver(u32),
-    /// The cut with this number, which flaps, opens or closes.
+    /// The flapping network cut with this fault number switches between cut and connected.
     ToggleCut(u32),
     /// The time for faults and requests is over.
     EndOfFaultPhase,
@@ -38,12 +38,12 @@ pub(super) enum Event {
     CheckHealing,
     /// Time to assign keys to the clusters that do not know theirs yet.
     AssignKeys,
-    /// Time for the leaders to propose what is due.
+    /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
 }
 
-/// An event of one process. [`Event::code`] uses its number, and the numbers that are missing here
-/// for other events.
+/// An event of one process. [`Event::code`] puts the discriminant into the hash of the run. The
+/// gaps in the numbering are the codes of the other `Event` variants.
 ///
 /// The work of a thread or a disk takes effect at the event that ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +55,7 @@ pub(super) enum ProcessEvent {
     Formed = 3,
     /// A deadline of the bootstrapping.
     BootstrapWake = 4,
-    /// The raft thread takes what has arrived, after it was busy or has collected reads.
+    /// The raft thread processes its inbox, after being busy or after waiting to batch reads.
     RaftPass = 5,
     /// A deadline of the replica.
     RaftWake = 6,
@@ -63,9 +63,9 @@ pub(super) enum ProcessEvent {
     LogDone = 7,
     /// A deadline of the log thread.
     LogWake = 8,
-    /// The next log segment is made.
+    /// The next log segment has been created.
     SegmentDone = 9,
-    /// A step of writing a snapshot is done, such as a piece.
+    /// One step of writing a snapshot is done: opening the file, writing a piece, or finishing.
     SnapshotStep = 10,
     /// A piece of a snapshot is read.
     SnapshotRead = 11,
@@ -81,7 +81,7 @@ pub(super) enum ProcessEvent {
 }
 
 impl Event {
-    /// A number for the hash of the run. Each kind of event has its own.
+    /// A number for the hash of the run. Each kind of event has a different code.
     pub(super) fn code(self) -> u64 {
         let (kind, detail) = match self {
             Event::Process { machine, what, .. } => (what as u64, machine.0.into()),
@@ -104,8 +104,8 @@ impl Event {
 
 pub(super) struct Queue {
     heap: BinaryHeap<Reverse<Scheduled>>,
-    /// The thousands of events of the plan, the next one last. They are not in the heap, because
-    /// they would make every operation on it slower.
+    /// The events of the plan, sorted so that the earliest is last. They are kept out of the heap,
+    /// because thousands of them would slow down every heap operation.
     planned: Vec<Reverse<Scheduled>>,
     sequence: u32,
     ties: Rng,
@@ -125,7 +125,7 @@ impl Queue {
         Queue { heap: BinaryHeap::new(), planned: Vec::new(), sequence: 0, ties }
     }
 
-    /// Schedules an event; one at [`Time::NEVER`] is dropped.
+    /// Schedules an event. An event at [`Time::NEVER`] is dropped.
     pub(super) fn push(&mut self, at: Time, event: Event) {
         if at < Time::NEVER {
             let scheduled = self.schedule(at, event);
@@ -133,7 +133,7 @@ impl Queue {
         }
     }
 
-    /// Schedules the lines of the plan, before anything else has happened.
+    /// Schedules the faults or client operations of the plan. Called before the run begins.
     pub(super) fn plan(&mut self, lines: impl Iterator<Item = (Time, Event)>) {
         for (at, event) in lines {
             let scheduled = self.schedule(at, event);

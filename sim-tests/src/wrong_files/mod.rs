@@ -1,8 +1,8 @@
-//! Makes wrong files with valid checksums from the bytes of correct files.
+//! Forges wrong files from the bytes of correct files, keeping the checksums valid.
 //!
-//! The result belongs to another cluster, was written by a later program, or contradicts itself as
-//! if a program with a bug had written it. All checksums are computed again, so the reader has to
-//! check the content. This module only changes bytes in memory.
+//! A forged file belongs to another cluster, has a newer format, or contradicts itself as if a
+//! buggy program had written it. All checksums are recomputed, so the storage code can only detect
+//! the problem by checking the content. This module only changes bytes in memory.
 
 mod meta;
 mod segment;
@@ -11,8 +11,8 @@ mod snapshot;
 use crate::plan::{FileKind, Origin};
 use crate::rng::Rng;
 
-/// Makes a wrong file from this one. `None` if this file cannot be forged in this way, and for
-/// [`Origin::Machine`], because such files are copied from another disk.
+/// Forges a wrong file from `bytes`. Returns `None` if `origin` does not apply to this file, and
+/// for [`Origin::Machine`], because such files are copied from another disk.
 pub fn forge(kind: FileKind, bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option<Vec<u8>> {
     match kind {
         FileKind::Wal => segment::forge(bytes, origin, rng),
@@ -44,7 +44,7 @@ fn crc_of(parts: &[&[u8]]) -> u32 {
     crc.finalize()
 }
 
-/// Computes the checksum of all other bytes and writes it at `crc_at`.
+/// Writes at `crc_at` the checksum of all bytes except the checksum field itself.
 fn update_crc(bytes: &mut [u8], crc_at: usize) {
     let crc = crc_of(&[&bytes[..crc_at], &bytes[crc_at + 4..]]);
     set_u32(bytes, crc_at, crc);

@@ -52,7 +52,8 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
         Origin::BuggyProgram => {
             let batches = batches(&bytes);
             if !batches.is_empty() && rng.below(8) != 0 {
-                // Every kind of record is equally likely, although most records are entries.
+                // Choose the record kind first, so that rare kinds are hit too: most records are
+                // entries.
                 let kind = rng.range(1..7) as u8;
                 let has =
                     |batch: &&Batch| batch.records.iter().any(|it| bytes[batch.at + it] == kind);
@@ -69,7 +70,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
     Some(bytes)
 }
 
-/// Adds one to a number.
+/// Adds one to the `u32` at offset `at`.
 fn increment(bytes: &mut [u8], at: usize) {
     let value = u32_at(bytes, at);
     set_u32(bytes, at, value + 1);
@@ -117,12 +118,12 @@ fn make_header_inconsistent(bytes: &mut [u8], batch: &Batch, rng: &mut Rng) -> u
         1 => increment(bytes, at + BATCH_SEQUENCE_AT),
         2 => set_u64(bytes, at + BATCH_LENGTH_AT, BATCH_HEAD as u64 - 1),
         3 => {
-            // Five more bytes are too few for another record.
+            // Claim five extra bytes, which are too few to hold another record.
             set_u64(bytes, at + BATCH_LENGTH_AT, length as u64 + 5);
             return (length + 5).min(bytes.len() - at);
         }
         _ => {
-            // The rest of the last page has to be zero.
+            // Violate the rule that the rest of the batch's last page is zero.
             let end = up_to_page(length as u64) as usize;
             if length < end {
                 bytes[at + end - 1] = 1;
@@ -148,7 +149,7 @@ fn make_record_inconsistent(
         // There is no kind 9.
         0 => head[KIND_AT] = 9,
         1 => set_u32(head, PAYLOAD_LENGTH_AT, 1 << 30),
-        // A close record has to be alone in its batch.
+        // Violate the rule that a close record is alone in its batch.
         2 if is_last && 1 < batch.records.len() => head[KIND_AT] = RecordKind::Close as u8,
         _ if is(kind, RecordKind::Entry) => match rng.below(4) {
             0 => set_u64(head, INDEX_AT, u64::MAX),
@@ -164,12 +165,12 @@ fn make_record_inconsistent(
             head[RECORD_HEAD + payload - cut..RECORD_HEAD + payload].fill(0);
             return cut;
         }
-        // The term goes back to 0. In the first batches it may really be 0: a node that joins a
-        // cluster has no other term before its third batch.
+        // The term goes back to 0. Skip the first batches, where 0 may be valid: a node that joins
+        // a cluster is still in term 0 before its third batch.
         _ if is(kind, RecordKind::HardState) && 3 < batch.sequence && rng.coin() => {
             set_u64(head, TERM_AT, 0);
         }
-        // There is no entry at index 0.
+        // The record becomes an entry with index 0, which is never valid.
         _ if is(kind, RecordKind::HardState) => {
             head[KIND_AT] = RecordKind::Entry as u8;
             set_u64(head, INDEX_AT, 0);
@@ -178,22 +179,23 @@ fn make_record_inconsistent(
         _ if is(kind, RecordKind::Mark) => match rng.below(4) {
             0 => head[SUB_KIND_AT] = 7,
             1 => increment(head, INDEX_AT),
-            // Its payload begins with the index too.
+            // A mark record (it notes a durable snapshot) repeats the index at the start of its
+            // payload. Make the two indexes differ.
             2 => set_u64(head, RECORD_HEAD, 0),
-            // Both agree, but there is no such entry.
+            // The indexes in the head and the payload agree, but no such entry exists.
             _ => {
                 set_u64(head, INDEX_AT, u64::MAX);
                 set_u64(head, RECORD_HEAD, u64::MAX);
             }
         },
         _ if is(kind, RecordKind::State) => match rng.below(2) {
-            // The first mark in it is longer than the record.
+            // The first snapshot mark inside the state record claims to be longer than the record.
             0 if 17 < payload => set_u32(head, RECORD_HEAD + 17, 1 << 30),
-            // The segment then does not begin with a state record, as it has to.
+            // Violate the rule that a segment begins with a state record.
             _ => head[KIND_AT] = RecordKind::Mark as u8,
         },
         _ => {
-            // A close record has no content. Only the bytes after it can be wrong.
+            // A close record has no content to corrupt, so write a stray byte after its batch.
             let after_batch = up_to_page(batch.length as u64) as usize - record;
             match head.get_mut(after_batch) {
                 Some(byte) => *byte = 1,

@@ -17,7 +17,7 @@ const META_LENGTH_AT: usize = 32;
 const CRC_AT: usize = 36;
 const META_AT: usize = 40;
 
-/// The length of the head of each piece.
+/// The length of the head of each piece. The body of a snapshot is a sequence of pieces.
 const PIECE_HEAD_BYTES: usize = 8;
 /// The length of the whole footer.
 const FOOTER_BYTES: usize = 24;
@@ -38,7 +38,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
             1 => set_u32(&mut bytes, LENGTH_AT, 1 << 20),
             2 => set_u32(&mut bytes, META_LENGTH_AT, 1 << 20),
             3 => set_u32(&mut bytes, META_LENGTH_AT, meta_length - 1),
-            // The index of another snapshot's last entry.
+            // The header gives a wrong index for the snapshot's last entry.
             4 => {
                 let index = u64_at(&bytes, META_AT);
                 set_u64(&mut bytes, META_AT, index + 1);
@@ -66,7 +66,8 @@ fn contradict_body(bytes: &mut [u8], header_length: usize, rng: &mut Rng) {
         1 => set_u32(body, 0, PIECE_BYTES_MAX as u32),
         2 if has_piece => set_u32(body, 0, 0),
         3 if has_piece => {
-            // All parts of the file agree, but the log marks another snapshot.
+            // The file is consistent in itself, but its digest differs from the digest that the log
+            // has recorded for this snapshot.
             change_piece(body);
             let digest = digest(&body[..end]);
             set_u64(body, end + 16, digest);
@@ -84,7 +85,7 @@ fn contradict_body(bytes: &mut [u8], header_length: usize, rng: &mut Rng) {
     }
 }
 
-/// Changes the first piece and its checksum.
+/// Flips a bit in the first piece and recomputes the piece's checksum.
 fn change_piece(body: &mut [u8]) {
     let piece_end = PIECE_HEAD_BYTES + u32_at(body, 0) as usize;
     body[piece_end - 1] ^= 1;

@@ -1,6 +1,6 @@
-//! Random histories for the tests of the checkers. Interleaved clients use the daemon's own store
-//! in one thread. Each operation takes effect at one moment between its start and its end, so the
-//! histories are linearizable by construction.
+//! Random histories for the tests of the checkers. Simulated clients take turns on one thread, and
+//! use the daemon's real store. Each operation takes effect at one moment between its start and its
+//! end, so the histories are linearizable by construction.
 
 use bytes::Bytes;
 use kv_service::call::answer_of;
@@ -23,7 +23,7 @@ impl Rng {
         Rng(rng::Rng::new(seed))
     }
 
-    /// 0 to `end - 1`.
+    /// A random number from 0 to `end - 1`.
     pub fn below(&mut self, end: usize) -> usize {
         self.0.below(end as u64) as usize
     }
@@ -53,11 +53,11 @@ pub struct Shape {
 struct Client {
     id: OpId,
     request: Request,
-    /// The answer, and the index at which the request took effect. `None` before that.
+    /// The answer, and the index at which the request took effect. `None` until it takes effect.
     effect: Option<(Answer, Index)>,
 }
 
-/// The state while a history is made.
+/// The state of the history generator.
 struct HistoryMaker {
     history: History,
     store: Store,
@@ -67,7 +67,7 @@ struct HistoryMaker {
     now: u64,
     /// Writes whose clients have given up. They may still take effect.
     abandoned: Vec<Client>,
-    /// The revisions that clients have seen, for their conditions.
+    /// The revisions that clients have seen. Conditional writes compare against these.
     revisions: Vec<u64>,
 }
 
@@ -105,7 +105,8 @@ pub fn linearizable_history(rng: &mut Rng, shape: Shape) -> History {
                 maker.history.end(Time(maker.now), client.id, ending);
             }
             Some(client) if rng.one_in(shape.operations_per_lost_answer) => {
-                // Half of the clients never notice, and their requests stay open.
+                // Half of the lost answers are not recorded as failures: those requests stay open
+                // in the history.
                 if rng.one_in(2) {
                     maker.history.end(Time(maker.now), client.id, Ending::LOST);
                 }
@@ -216,7 +217,7 @@ impl HistoryMaker {
             request => Command::encode_request(request),
         };
         if let Some(command) = command {
-            // Entries that are not commands leave gaps.
+            // Sometimes skip an index, as a log entry that is not a command would.
             self.index = Index(self.index.0 + 1 + u64::from(rng.one_in(10)));
             let reply = self.store.apply(&command);
             self.history.applied(Time(self.now), self.index.into(), Term(1), &command);

@@ -1,5 +1,5 @@
-//! The arguments of the commands for administrators: backups, copies of keys, checks, tokens,
-//! members and recovery.
+//! The arguments of the commands for administrators: backups, export, import, mirroring, checks,
+//! tokens, members and recovery.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,10 +22,10 @@ Examples:
 pub struct BackupArgs {
     /// The file to write; - writes to standard output. With --every: a directory
     pub file: Option<PathBuf>,
-    /// Go on writing backups, one in each interval
+    /// Keep running, and write a backup at this interval
     #[arg(long, value_name = "INTERVAL", value_parser = parse_duration)]
     pub every: Option<Duration>,
-    /// Keep only this many of them
+    /// With --every: keep only the newest N backups
     #[arg(long, value_name = "N", default_value_t = 24, requires = "every", value_parser = clap::value_parser!(u16).range(1..))]
     pub keep: u16,
     /// The command.
@@ -63,7 +63,7 @@ pub struct ImportArgs {
     /// The file; - reads standard input. Each line is JSON, or a key and its value with a tab
     /// between them
     pub file: String,
-    /// After that, delete all keys that start with PREFIX and are not in the file
+    /// After the import, delete all keys that start with PREFIX and are not in the file
     #[arg(long, value_name = "PREFIX")]
     pub replace: Option<String>,
 }
@@ -100,16 +100,16 @@ pub enum DebugCommand {
     },
 }
 
-/// The key file of commands that read data directories.
+/// The `--encryption-key-file` option of the commands that read data directories.
 #[derive(Debug, clap::Args)]
 pub struct KeyFileArg {
-    /// The file with which the data directory was encrypted
+    /// The key file with which the data directory was encrypted
     #[arg(long, env = "KV_ENCRYPTION_KEY_FILE", value_name = "FILE")]
     encryption_key_file: Option<PathBuf>,
 }
 
 impl KeyFileArg {
-    /// Where it is.
+    /// The path of the key file, if one was given.
     pub fn path(&self) -> Option<&Path> {
         self.encryption_key_file.as_deref()
     }
@@ -141,7 +141,7 @@ pub enum TokenCommand {
     New {
         /// The name of the client, for the log
         name: String,
-        /// What it may do
+        /// What the client may do
         #[arg(long, value_enum, default_value_t = Role::Read)]
         role: Role,
         /// Allow only keys that start with PREFIX; can be given several times
@@ -197,7 +197,7 @@ pub enum MemberCommand {
 pub enum LeaderCommand {
     /// Transfer leadership to another member
     Transfer {
-        /// Its name [default: the most up-to-date one]
+        /// The name of the new leader [default: the most up-to-date member]
         to: Option<String>,
     },
 }
@@ -217,7 +217,7 @@ pub struct RecoverArgs {
     /// Addresses of old members at which other programs run now
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub ignore: Vec<String>,
-    /// With which the directories are encrypted, and the new one will be.
+    /// The encryption key of the old directories, which is also used for the new directory.
     #[command(flatten)]
     pub key: KeyFileArg,
 }

@@ -16,7 +16,7 @@ pub enum DevCommand {
     Down(DirArgs),
     /// Show the nodes and whether they are ready
     Status(DirArgs),
-    /// Make certificates for nodes and clients; authorities that are already in DIR are kept
+    /// Make certificates for nodes and clients; CAs that are already in DIR are kept
     Certs(CertsArgs),
 }
 
@@ -50,7 +50,7 @@ pub struct UpArgs {
     pub detach: bool,
 }
 
-/// A directory of `kv dev`.
+/// The arguments of `kv dev down` and `kv dev status`.
 #[derive(Debug, Parser)]
 pub struct DirArgs {
     /// The directory in which the clusters were started

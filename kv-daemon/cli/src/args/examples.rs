@@ -1,4 +1,4 @@
-//! An example for the `--help` of each command that has none of its own.
+//! `--help` examples for the commands that do not define their own with `after_help`.
 
 use clap::Command;
 
@@ -25,7 +25,7 @@ const EXAMPLES: [(&str, &str); 20] = [
     ("serve", "kv serve --id node1 --port 8001"),
 ];
 
-/// Adds the examples.
+/// Appends each entry of `EXAMPLES` to the help of its subcommand.
 pub fn add(mut command: Command) -> Command {
     for (name, example) in EXAMPLES {
         command = command

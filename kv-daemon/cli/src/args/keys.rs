@@ -100,7 +100,7 @@ If several clusters share a shard map, a lease belongs to the cluster that owns 
 pub enum LeaseCommand {
     /// Create a lease and print its id
     Grant {
-        /// How long it lives after it was renewed
+        /// How long the lease lasts without being renewed
         #[arg(value_parser = parse_duration)]
         ttl: Duration,
         /// A key of the cluster that has the lease
@@ -118,7 +118,7 @@ pub enum LeaseCommand {
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
-    /// Show how long a lease still lives, and its keys
+    /// Show the remaining time of a lease, and its keys
     Show {
         /// Its id
         id: u64,

@@ -50,7 +50,8 @@ pub struct DistributionArgs {
     /// Use the clusters and slot owners of this shard map; - reads it from standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["members", "weights"])]
     pub map: Option<PathBuf>,
-    /// Use only this kind of key [default: all kinds; the charts bars and bits show only counter]
+    /// Use only this kind of key [default: all kinds; only `counter` in the `bars` and `bits`
+    /// charts]
     #[arg(long, value_enum)]
     pub family: Option<KeyFamilyArg>,
     /// Write a chart to this SVG file
@@ -80,7 +81,7 @@ pub enum KeyFamilyArg {
     Binary,
 }
 
-/// A chart.
+/// The charts that `kv carp distribution --svg` can draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Chart {
     /// Keys of each cluster, compared with its share

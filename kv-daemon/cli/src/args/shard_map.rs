@@ -129,7 +129,7 @@ pub struct NewArgs {
     pub name: String,
 }
 
-/// `a=http://127.0.0.1:8001,http://127.0.0.1:8002`
+/// A `--member` argument, such as `a=http://127.0.0.1:8001,http://127.0.0.1:8002`.
 #[derive(Clone, Debug)]
 pub struct MemberSpec {
     /// The name of the cluster.
@@ -138,7 +138,7 @@ pub struct MemberSpec {
     pub urls: Vec<ServerUrl>,
 }
 
-/// `a=2`
+/// A name with a weight or load factor, such as `a=2`.
 #[derive(Clone, Debug)]
 pub struct WeightSpec {
     /// The name of the cluster.

@@ -1,8 +1,8 @@
 //! One connection of the benchmark, which sends one request at a time.
 //!
-//! It does not use the client library, because the benchmark should measure the server. Each
-//! request is prepared as bytes in which only the digits of the key change, and only the necessary
-//! parts of an answer are parsed. There are no retries and no redirects.
+//! Requests bypass the client library, so that the benchmark measures the server and not the
+//! client. Each request is prepared as bytes in which only the digits of the key change, and only
+//! the necessary parts of an answer are parsed. There are no retries and no redirects.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// The number of digits that follow the prefix of a key.
 const DIGITS: usize = 10;
 
-/// The maximum length of an answer's head.
+/// The maximum length of an answer's head (the HTTP status line and headers).
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// A prepared request to one server, for any key.
@@ -25,14 +25,14 @@ pub struct Request {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
-    /// The kind of the problem as named by the server, for example `no-leader`; empty if there is
+    /// The error type from the server's JSON error body, for example `no-leader`; empty if there is
     /// none.
     pub problem: String,
 }
 
 pub struct Connection {
     stream: Stream,
-    inbox: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 /// The key with this number, which must be below 10^10.
@@ -43,7 +43,7 @@ pub fn key(prefix: &str, number: u64) -> Vec<u8> {
 }
 
 impl Request {
-    /// A request that writes `value` to a key. In a URL, the prefix must need no escapes.
+    /// A request that writes `value` to a key. `prefix` goes into the URL without escaping.
     pub fn put(server: &ServerUrl, token: Option<&str>, prefix: &str, value: &[u8]) -> Request {
         let headers = format!("{}Content-Length: {}\r\n", authorization(token), value.len());
         Request::new(format!("PUT /kv/{prefix}"), server, "", &headers, value)
@@ -77,19 +77,19 @@ impl Request {
 impl Connection {
     pub async fn open(client: &Client, server: &ServerUrl) -> Result<Connection, String> {
         let stream = client.connect(server).await?;
-        Ok(Connection { stream, inbox: Vec::with_capacity(4096) })
+        Ok(Connection { stream, buffer: Vec::with_capacity(4096) })
     }
 
     /// Sends a request and reads its answer. After an error the connection cannot be used again.
     pub async fn ask(&mut self, request: &[u8]) -> io::Result<Answer> {
         self.stream.write_all(request).await?;
         self.stream.flush().await?;
-        self.inbox.clear();
+        self.buffer.clear();
         loop {
-            if self.stream.read_buf(&mut self.inbox).await? == 0 {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            if let Some(head_length) = head_length(&self.inbox)? {
+            if let Some(head_length) = head_length(&self.buffer)? {
                 return self.read_body(head_length).await;
             }
         }
@@ -97,14 +97,14 @@ impl Connection {
 
     /// Parses the head and reads the body.
     async fn read_body(&mut self, head_length: usize) -> io::Result<Answer> {
-        let head = Head::parse(&self.inbox[..head_length])?;
-        while self.inbox.len() < head_length + head.body_length {
-            if self.stream.read_buf(&mut self.inbox).await? == 0 {
+        let head = Head::parse(&self.buffer[..head_length])?;
+        while self.buffer.len() < head_length + head.body_length {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
         let is_problem = 400 <= head.status && head.status != 404;
-        let problem = if is_problem { problem(&self.inbox[head_length..]) } else { String::new() };
+        let problem = if is_problem { problem(&self.buffer[head_length..]) } else { String::new() };
         Ok(Answer { status: head.status, problem })
     }
 }
@@ -140,15 +140,15 @@ fn authorization(token: Option<&str>) -> String {
 }
 
 /// The length of the head; `None` if it is not complete yet.
-fn head_length(inbox: &[u8]) -> io::Result<Option<usize>> {
-    match inbox.windows(4).position(|four| four == b"\r\n\r\n") {
+fn head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
+    match buffer.windows(4).position(|four| four == b"\r\n\r\n") {
         Some(at) => Ok(Some(at + 4)),
-        None if HEAD_BYTES_MAX < inbox.len() => Err(invalid("the head is too long")),
+        None if HEAD_BYTES_MAX < buffer.len() => Err(invalid("the head is too long")),
         None => Ok(None),
     }
 }
 
-/// The part of a problem's `type` after `urn:kv:`.
+/// The `type` field of a JSON error body, without the prefix `urn:kv:`; empty if there is none.
 fn problem(body: &[u8]) -> String {
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let r#type = parsed.as_ref().and_then(|problem| problem["type"].as_str());

@@ -1,8 +1,9 @@
 //! `kv bench`: measures how fast the servers answer.
 //!
-//! `workload` has the clients, `schedule` decides when their requests start (closed or open loop),
-//! `connection` sends the requests, and `results` collects latencies and errors. The program also
-//! measures its own processor time, because on the same machine it competes with the servers.
+//! `workload` runs the clients, `schedule` decides when their requests start (back to back, or at a
+//! fixed rate), `connection` sends the requests, and `results` collects latencies and errors. The
+//! program also measures its own processor time, because on the same machine it competes with the
+//! servers.
 
 mod connection;
 mod results;
@@ -28,7 +29,8 @@ use crate::exit::{CliError, NO_SERVER};
 use crate::output::{self, Table, counted};
 use crate::session::Session;
 
-/// At least this many clients write the keys before the measurement, so that it starts soon.
+/// At least this many clients write the keys before the measurement, so that the measurement starts
+/// soon.
 const FILL_CLIENTS: usize = 64;
 
 /// The keys of `kv bench` begin with this.
@@ -117,10 +119,10 @@ impl Run {
     }
 }
 
-/// How many requests for single keys the given servers have answered so far, and how many seconds
-/// that took them.
+/// Reads `/metrics` from the configured servers. Returns how many `/kv/{key}` requests they have
+/// answered so far, and the total time they spent on those requests, in seconds.
 async fn server_time(session: &Session) -> (f64, f64) {
-    const FAMILY: &str = "kv_http_request_duration_seconds_";
+    const METRIC: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
     let metrics =
         join_all(servers.iter().map(|it| session.client.request_from(it, Call::get("/metrics"))));
@@ -129,7 +131,7 @@ async fn server_time(session: &Session) -> (f64, f64) {
     for text in texts {
         for line in String::from_utf8_lossy(&text).lines() {
             let value = line.rsplit_once(' ').and_then(|(_, value)| value.parse::<f64>().ok());
-            let Some(kind) = line.strip_prefix(FAMILY).filter(|it| it.contains("\"/kv/{key}\""))
+            let Some(kind) = line.strip_prefix(METRIC).filter(|it| it.contains("\"/kv/{key}\""))
             else {
                 continue;
             };
@@ -143,7 +145,8 @@ async fn server_time(session: &Session) -> (f64, f64) {
     (count, seconds)
 }
 
-/// The servers to ask: those of the owner of each key, if there is a shard map.
+/// The servers to send requests to: the clusters in the shard map if there is one, otherwise the
+/// configured servers.
 async fn targets(session: &Session) -> Result<Targets, CliError> {
     match session.client.shard_map().await? {
         Some(map) => Targets::sharded(map).map_err(CliError::other),
@@ -325,7 +328,7 @@ fn print_json(args: &BenchArgs, measured: &Run) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A duration with three digits and a unit.
+/// Formats a duration with up to three significant digits and a unit, such as `1.24 ms`.
 fn short_duration(duration: Duration) -> String {
     let micros = duration.as_secs_f64() * 1e6;
     let (number, unit) = match micros {

@@ -15,8 +15,8 @@ pub struct Results {
     pub reads: Latencies,
     /// Reads that found no value. They are counted in `reads` too.
     pub missing: u64,
-    /// The number of failed requests by kind of error: `no-leader` and others that the server
-    /// names, or what happened to the connection.
+    /// The number of failed requests by kind of error: a server error such as `no-leader`, or a
+    /// connection failure such as `timeout`.
     pub errors: BTreeMap<String, u64>,
 }
 
@@ -28,7 +28,7 @@ pub struct Latencies {
 
 impl Default for Latencies {
     fn default() -> Latencies {
-        // A histogram grows with its longest latency, so that of each client needs little memory.
+        // Each client has its own histograms. To save memory, they start small and grow on demand.
         Latencies { histogram: Histogram::new(3).expect("3 significant digits are supported") }
     }
 }
@@ -36,7 +36,7 @@ impl Default for Latencies {
 impl Latencies {
     pub fn record(&mut self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        // Longer latencies count as one hour.
+        // Latencies above one hour are recorded as one hour.
         let micros = micros.clamp(1, 3_600_000_000);
         self.histogram.record(micros).expect("a growing histogram accepts every value");
     }
@@ -62,7 +62,7 @@ impl Latencies {
         self.histogram.add(&other.histogram).expect("a growing histogram accepts every value");
     }
 
-    /// As JSON with stable fields.
+    /// A JSON summary with stable field names. `took` is the duration of the run.
     pub fn to_json(&self, took: Duration) -> Value {
         let micros = |duration: Duration| duration.as_micros() as u64;
         json!({
@@ -119,7 +119,7 @@ mod tests {
             let micros = even.quantile(share).as_micros() as f64;
             assert!((micros / expected - 1.0).abs() < 0.001, "{share}: {micros}");
         }
-        // The longest possible duration.
+        // Even the longest possible duration can be recorded: it is capped at one hour.
         even.record(Duration::MAX);
         assert!(Duration::from_secs(3590) < even.max());
     }

@@ -15,8 +15,9 @@ use tokio::sync::Semaphore;
 /// The longest sleep before checking again whether the run was stopped.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
-/// How long after the end clients may still start requests that were due before it. At high rates
-/// many are due in the last moment, and even clients that are free need some time to take them.
+/// A grace period after the run ends, in which clients may still start overdue requests. At high
+/// rates many requests become due at the last moment, and even idle clients need time to start
+/// them.
 const LATE_START_MAX: Duration = Duration::from_millis(100);
 
 /// Tells the clients when to start a request, until the run ends.
@@ -49,9 +50,9 @@ struct Open {
 
 /// Permission to start a request.
 pub struct Start {
-    /// The time from which its latency counts.
+    /// The time from which the request's latency is measured.
     pub begin: Instant,
-    /// The number of its key, if the schedule counts through the keys.
+    /// The number of the key to use; set only by `Schedule::count`.
     pub key: Option<u64>,
 }
 
@@ -174,13 +175,13 @@ mod tests {
     #[test]
     fn an_open_loop_counts_from_the_due_time_and_reports_requests_not_started() {
         let schedule = Schedule::open(100.0, Duration::from_millis(95));
-        // No client takes a request while it runs. Ten are due, at 0, 10 ... 90 ms.
+        // No client takes a request while `drive` runs. Ten requests are due, at 0, 10 ... 90 ms.
         schedule.drive();
         assert_eq!(schedule.not_started(), 10);
         assert!(runtime().block_on(schedule.next()).is_none(), "the run has ended");
 
         let schedule = Schedule::open(100.0, Duration::from_secs(3600));
-        let Mode::Open(open) = &schedule.mode else { unreachable!("it is an open loop") };
+        let Mode::Open(open) = &schedule.mode else { unreachable!("the mode is `Open`") };
         open.permits.add_permits(3);
         let begins = runtime().block_on(async {
             [schedule.next().await, schedule.next().await, schedule.next().await]
@@ -189,14 +190,14 @@ mod tests {
         assert_eq!(begins, [0, 10, 20].map(|millis| Some(Duration::from_millis(millis))));
     }
 
-    /// The schedule ended as soon as the last requests were due, so they were reported as not
-    /// started.
+    /// Regression: the schedule used to end as soon as the last requests were due, so they were
+    /// reported as not started even though clients were free.
     #[test]
     fn free_clients_start_the_last_requests() {
         let schedule = Schedule::open(1000.0, Duration::from_millis(10));
         thread::scope(|scope| {
             scope.spawn(|| {
-                // So late that all ten requests become due at the end.
+                // Start `drive` so late that all ten requests are released at the end of the run.
                 thread::sleep(Duration::from_millis(10));
                 schedule.drive();
             });

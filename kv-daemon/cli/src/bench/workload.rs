@@ -19,12 +19,12 @@ use crate::shard_map;
 /// loop.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
-/// What all clients share.
+/// The settings and counters that all clients share.
 pub struct Workload {
     /// Opens the connections.
     pub client: Client,
     pub targets: Arc<Targets>,
-    /// When requests start.
+    /// Decides when requests start.
     pub schedule: Schedule,
     /// All keys begin with this.
     pub key_prefix: &'static str,
@@ -34,7 +34,7 @@ pub struct Workload {
     pub read_ratio: f64,
     /// The value that is written.
     pub value: Vec<u8>,
-    /// The query of a read: empty, or starting with `?`.
+    /// The URL query string of a read: empty, or starting with `?`.
     pub read_query: &'static str,
     pub timeout: Duration,
     /// The number of successful requests so far, for the progress line.
@@ -126,7 +126,7 @@ pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
 struct ClusterConnection {
     servers: Vec<ServerUrl>,
     /// The server to ask, as an index modulo the number of servers.
-    at: usize,
+    server_index: usize,
     open: Option<OpenConnection>,
 }
 
@@ -141,7 +141,7 @@ impl ClusterConnection {
     /// Does not connect yet. The number of the client selects its first server, so that the clients
     /// are distributed over the servers.
     fn new(servers: &[ServerUrl], client: usize) -> ClusterConnection {
-        ClusterConnection { servers: servers.to_vec(), at: client, open: None }
+        ClusterConnection { servers: servers.to_vec(), server_index: client, open: None }
     }
 
     /// Sends a request. Returns whether the key exists, or the kind of the error.
@@ -158,7 +158,7 @@ impl ClusterConnection {
             Err(kind) => {
                 // Continue with another server, over a new connection.
                 self.open = None;
-                self.at += 1;
+                self.server_index += 1;
                 Err(kind)
             }
         }
@@ -173,7 +173,7 @@ impl ClusterConnection {
         let open = match &mut self.open {
             Some(open) => open,
             None => {
-                let server = &self.servers[self.at % self.servers.len()];
+                let server = &self.servers[self.server_index % self.servers.len()];
                 let Ok(connection) = Connection::open(&workload.client, server).await else {
                     sleep(RECONNECT_DELAY).await;
                     return Err("cannot connect".to_owned());
@@ -193,7 +193,8 @@ impl ClusterConnection {
     }
 }
 
-/// Pseudo-random numbers. They depend only on the client, so every run sends the same requests.
+/// Pseudo-random numbers. They depend only on the client's number, so each client gets the same
+/// sequence in every run.
 struct Random {
     next: u64,
 }
@@ -214,7 +215,7 @@ impl Random {
         ((u128::from(self.next()) * u128::from(limit)) >> 64) as u64
     }
 
-    /// A number from 0 to below 1.
+    /// A number in the range `0.0..1.0`.
     fn fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }

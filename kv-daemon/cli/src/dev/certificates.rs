@@ -1,8 +1,8 @@
 //! `kv dev certs`: certificates for nodes and clients, and the authorities that sign them.
 //!
 //! Any certificate signed by the node CA is trusted as a node, so clients need a separate CA.
-//! Whoever has the key `ca-key.pem` can add nodes to the cluster. For production, keep it
-//! elsewhere, or use an authority that your company already has.
+//! Whoever has the key `ca-key.pem` can add nodes to the cluster. In production, keep that key off
+//! the nodes, or use your company's existing CA.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -27,14 +27,14 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let dir = &args.dir;
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
     let hosts = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).chain(args.hosts.clone());
-    // A node is the client when it connects to another one.
+    // A node also needs `ClientAuth`, because it is the TLS client when it connects to a peer.
     let uses = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     sign(dir, "node", hosts.collect(), uses, &authority(dir, "ca", "raft-kv nodes")?)?;
     let uses = vec![ExtendedKeyUsagePurpose::ClientAuth];
     sign(dir, "client", Vec::new(), uses, &authority(dir, "client-ca", "raft-kv clients")?)?;
 
-    // The settings of a node, for `--env-file`. It shows the same certificate to clients and to
-    // nodes.
+    // The settings of a node, for `--env-file`. A node presents the same certificate to clients and
+    // to peers.
     let path = fs::canonicalize(dir).map_err(|error| CliError::file(dir, error))?;
     let settings = [
         ("KV_TLS_CERT", "node.pem"),
@@ -54,7 +54,7 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The authority with this file name. Creates it if its key is not in the directory.
+/// Loads the CA whose key is in `{file}-key.pem`. Creates the CA if that file is missing.
 fn authority(
     dir: &Path,
     file: &str,
@@ -77,7 +77,7 @@ fn authority(
     Ok(Issuer::new(params, key))
 }
 
-/// Writes a new certificate and its key. `hosts` are the names of a server.
+/// Writes a new certificate and its key. `hosts` are its subject alternative names.
 fn sign(
     dir: &Path,
     name: &str,
@@ -92,13 +92,13 @@ fn sign(
     params.extended_key_usages = uses;
     let key = KeyPair::generate().map_err(CliError::other_error)?;
     let signed = params.signed_by(&key, authority).map_err(CliError::other_error)?;
-    // A running node may read the new certificate with the old key. It notices that they do not
-    // fit, and reads them again later.
+    // A running node may read the new certificate with the old key. The node notices the mismatch,
+    // and reloads both files later.
     write(&dir.join(format!("{name}.pem")), &signed.pem(), 0o644)?;
     write(&dir.join(format!("{name}-key.pem")), &key.serialize_pem(), 0o600)
 }
 
-/// Replaces a file in one step.
+/// Replaces a file atomically.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let unfinished = path.with_extension("new");
     let mut options = OpenOptions::new();

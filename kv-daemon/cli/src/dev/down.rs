@@ -8,7 +8,8 @@ use super::supervise::{self, POLL_INTERVAL};
 use crate::exit::CliError;
 use crate::session::Session;
 
-/// How long the processes may take to stop. `kv dev up` ends only after its nodes.
+/// How long the processes may take to stop. Longer than the timeout for the nodes, because
+/// `kv dev up` exits only after its nodes have stopped.
 const STOP_TIMEOUT: Duration = supervise::STOP_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// `kv dev down`. Succeeds even if no process runs.

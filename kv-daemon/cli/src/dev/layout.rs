@@ -1,5 +1,5 @@
-//! The clusters and nodes of a directory: clusters `a`, `b`, `c` ..., nodes `a1`, `a2` ..., each
-//! with its port. The layout is chosen once, because a node cannot change its address.
+//! The clusters and nodes in a `kv dev` directory: clusters `a`, `b`, `c` ..., nodes `a1`, `a2`
+//! ..., each with its port. The layout is chosen once, because a node cannot change its address.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -102,7 +102,7 @@ impl Layout {
             Member::new(id, urls.map(|node| node.url().to_string()).collect())
         });
         let map = ShardMap::with_members("dev", SlotBits::DEFAULT, 0, members.collect());
-        Some(map.expect("the members have different names, and a weight"))
+        Some(map.expect("the members have distinct names and nonzero weights"))
     }
 
     /// The command line arguments of a node.

@@ -1,7 +1,7 @@
 //! `kv dev`: runs clusters on this machine, for testing. `up` starts them, `down` stops them,
 //! `status` shows them. `certs` makes certificates, also for nodes on other machines.
 //!
-//! Everything of the clusters is in one directory: a data directory for each node, `carp.json` (the
+//! All files of the clusters are in one directory: a data directory for each node, `carp.json` (the
 //! shard map, if there are several clusters), `log` (the output of all nodes), and `dev.json`
 //! (ports and processes). The nodes run this same executable, as `kv serve`, so they always have
 //! the same build. They stop when the `kv dev up` that started them ends, even if it is killed.
@@ -36,7 +36,7 @@ pub async fn run(session: &Session, command: DevCommand) -> Result<(), CliError>
 
 /// The nodes of the clusters that are running in the default directory; empty if there are none.
 pub fn running_nodes() -> Vec<ServerUrl> {
-    // If the file cannot be read, the commands of `kv dev` say why.
+    // Ignore an unreadable `dev.json`: the `kv dev` commands report that error.
     let state = State::load(Path::new(DEV_DIR)).ok().flatten();
     let running = state.filter(|state| state.supervisor.as_ref().is_some_and(Process::is_running));
     running.iter().flat_map(|state| state.layout.nodes()).map(|(_, node)| node.url()).collect()

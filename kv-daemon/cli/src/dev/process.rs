@@ -61,7 +61,7 @@ fn start_time(pid: u32) -> Option<String> {
     Some(format!("{} {ticks}", boot.trim()))
 }
 
-/// For systems without `/proc`.
+/// Gets the start time from `ps`, for systems without `/proc`.
 fn start_time_by_ps(pid: u32) -> Option<String> {
     let columns = ["-o", "state=", "-o", "lstart="];
     let output = Command::new("ps").args(columns).args(["-p", &pid.to_string()]).output().ok()?;

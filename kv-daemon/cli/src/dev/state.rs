@@ -1,5 +1,5 @@
-//! `dev.json`: the layout and the running processes of a directory. The file is always replaced as
-//! a whole.
+//! `dev.json`: the layout and the running processes of a `kv dev` directory. The file is always
+//! replaced as a whole.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,7 +45,7 @@ impl State {
 
     pub fn save(&self, dir: &Path) -> Result<(), CliError> {
         let (path, new) = (dir.join(FILE), dir.join("dev.json.new"));
-        let text = serde_json::to_vec_pretty(self).expect("names and numbers become JSON");
+        let text = serde_json::to_vec_pretty(self).expect("strings and numbers always serialize");
         let written = fs::write(&new, text).and_then(|()| fs::rename(&new, &path));
         written.map_err(|error| CliError::file(&path, error))
     }

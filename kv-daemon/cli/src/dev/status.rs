@@ -1,4 +1,4 @@
-//! `kv dev status`, and the message of `kv dev up` when the clusters are ready.
+//! `kv dev status`, and the message that `kv dev up` prints when the clusters are ready.
 
 use std::io::Write;
 use std::path::Path;

@@ -13,7 +13,7 @@ use super::process::Process;
 use crate::exit::CliError;
 use crate::serve::STOP_AT_EOF;
 
-/// How long nodes may take to stop before they are killed. They need at most 5 s.
+/// How long nodes may take to stop before they are killed. A normal shutdown takes at most 5 s.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,8 +84,8 @@ pub fn start_node(
     command
         .args(layout.arguments(cluster, node, dir))
         .env(STOP_AT_EOF, "1")
-        // This process keeps the other end of the pipe open. When it ends, the node reads EOF and
-        // stops.
+        // This process keeps the other end of the pipe open. When this process exits, the node
+        // reads EOF and stops.
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -102,7 +102,7 @@ pub fn start_node(
 }
 
 impl StartedNode {
-    /// Checks whether the node has ended. Returns a message the first time that this is the case.
+    /// Checks whether the node has exited. Only the first call after the exit returns a message.
     pub fn check_ended(&mut self) -> Option<String> {
         if self.ended.is_some() {
             return None;

@@ -34,7 +34,8 @@ pub async fn up(session: &Session, args: &UpArgs) -> Result<(), CliError> {
     supervise(session, &dir, state).await
 }
 
-/// The layout of the directory if it has one, otherwise a new one for these arguments.
+/// The layout (clusters, nodes and ports) saved in the directory, or a new layout built from the
+/// arguments if none is saved.
 fn choose_layout(args: &UpArgs, dir: &Path) -> Result<Layout, CliError> {
     let Some(state) = State::load(dir)? else {
         let (clusters, nodes) = (args.clusters.unwrap_or(1), args.nodes.unwrap_or(3));
@@ -146,8 +147,8 @@ async fn wait_until_ready(
     Ok(())
 }
 
-/// Whether a node accepts requests and, if there are several clusters, its cluster serves all of
-/// its slots.
+/// Whether a node accepts requests and, if there are several clusters, its cluster serves all the
+/// slots (groups of keys) that the shard map assigns to it.
 async fn is_ready_with_all_slots(session: &Session, server: &ServerUrl, clusters: usize) -> bool {
     if !status::is_ready(session, server).await {
         return false;
@@ -173,7 +174,7 @@ fn log_ended(nodes: &mut [StartedNode], log: &Log) -> Option<String> {
     last
 }
 
-/// `--detach`: starts another process that watches the nodes, and returns when they are ready.
+/// `--detach`: runs `kv dev up` as a background process. Returns when the nodes are ready.
 async fn start_detached(
     session: &Session,
     args: &UpArgs,

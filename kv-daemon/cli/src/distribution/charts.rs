@@ -1,4 +1,5 @@
-//! The charts of `kv carp distribution`.
+//! The charts of `kv carp distribution`. They compare how two methods spread keys over members
+//! (clusters): our shard map ("the map") and the CARP Internet-Draft of 1998 ("the draft").
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ struct Frame {
 
 const FRAME: Frame = Frame { left: 70.0, right: WIDTH - 20.0, top: 100.0, bottom: 340.0 };
 
-/// The keys of each member, by the draft and by the map, with a line at the number it should get.
+/// A bar chart of each member's key count under the draft and under the map, with a line at the
+/// member's expected count.
 pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
     let members = &placement.members;
     let title = format!(
@@ -96,8 +98,8 @@ pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
     svg.finish()
 }
 
-/// Which member owns the keys, by the last ten bits of their hash. Draws 1,024 squares for the
-/// draft and 1,024 for the map, one for each value of these bits.
+/// Shows how a key's owner depends on the last ten bits of the key's hash. Draws 1,024 squares for
+/// the draft and 1,024 for the map, one for each value of these bits.
 pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) -> String {
     const SIDE: usize = 32;
     const CELL: f64 = 11.0;
@@ -129,13 +131,13 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
         (WIDTH - 40.0 - SIDE as f64 * CELL, "b", "shard map", by_map),
     ] {
         // The main owner of a square is the member with most of its keys.
-        let (mut of_main_owners, mut all) = (0, 0);
+        let (mut main_owner_keys, mut all) = (0, 0);
         // Squares of the same color and opacity are drawn together, which keeps the file small.
         let mut squares: BTreeMap<(usize, u64), Vec<(f64, f64)>> = BTreeMap::new();
         for (at, owners) in endings.iter().enumerate() {
             let total: u64 = owners.iter().sum();
             let most = owners.iter().copied().max().unwrap_or(0);
-            (of_main_owners, all) = (of_main_owners + most, all + total);
+            (main_owner_keys, all) = (main_owner_keys + most, all + total);
             let Some(owner) = owners.iter().position(|count| 0 < most && *count == most) else {
                 continue;
             };
@@ -149,14 +151,15 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
             svg.squares(&class, tenths as f64 / 10.0, CELL - 1.0, &corners);
         }
         svg.text(class, Anchor::Start, left, 98.0, name);
-        let percent = 100.0 * of_main_owners as f64 / all.max(1) as f64;
+        let percent = 100.0 * main_owner_keys as f64 / all.max(1) as f64;
         let text = format!("{percent:.1} % of the keys belong to the main owner of their square");
         svg.text("soft", Anchor::Start, left, 112.0 + SIDE as f64 * CELL + 20.0, text);
     }
     svg.finish()
 }
 
-/// How far the busiest member exceeds its share, for different numbers of members.
+/// A line chart of how far the busiest member exceeds its fair share of keys, for different numbers
+/// of members.
 pub fn sizes(sizes: &[LoadByMemberCount], keys: u32) -> String {
     let title = "How far the busiest cluster exceeds its share";
     let mut svg = Svg::new(WIDTH, 400.0, title);
@@ -167,8 +170,8 @@ pub fn sizes(sizes: &[LoadByMemberCount], keys: u32) -> String {
     svg.text("strong", Anchor::Start, FRAME.left, 26.0, title);
     svg.text("soft", Anchor::Start, FRAME.left, 48.0, text);
     // Both axes are logarithmic: an excess of 0.1 % to about 300 %, and 3 to 64 members.
-    const LABELS: f64 = 130.0;
-    let (top, right) = (80.0, FRAME.right - LABELS);
+    const LABELS_WIDTH: f64 = 130.0;
+    let (top, right) = (80.0, FRAME.right - LABELS_WIDTH);
     let y_of = |excess: f64| {
         let height = FRAME.bottom - top;
         FRAME.bottom - height * (excess.max(1e-3).log10() + 3.0) / 3.5

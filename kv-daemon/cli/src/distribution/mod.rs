@@ -1,9 +1,11 @@
-//! `kv carp distribution`: measures how evenly a shard map spreads keys, compared with the CARP
-//! draft of 1998.
+//! `kv carp distribution`: measures how evenly a shard map spreads keys, compared with the
+//! algorithm in the CARP Internet-Draft of 1998 ("the draft"). A shard map hashes each key to a
+//! slot, and assigns each slot to a member (a cluster).
 //!
-//! Takes a shard map from a file, or makes one for the given weights. Places keys of each family (a
-//! typical way to name keys) by the map, by the draft and by consistent hashing (`ring`). Prints
-//! the result as text or JSON, or draws a chart (`charts`). Needs no server.
+//! Takes a shard map from a file, or makes one for the given weights. Generates keys of each family
+//! (a naming pattern, such as URLs or UUIDs), and places them by the map, by the draft and by
+//! consistent hashing (`ring`). Prints the result as text or JSON, or draws a chart (`charts`).
+//! Needs no server.
 
 mod charts;
 mod ring;
@@ -153,12 +155,13 @@ impl Placement {
     }
 }
 
-/// How many keys the busiest of `members` members gets, relative to its share, in the worst key
-/// family.
+/// The load of the busiest member, for a given number of members and each placement method. The
+/// load is the member's key count divided by its fair share, in the worst key family.
 struct LoadByMemberCount {
     members: usize,
     draft: f64,
-    /// Each slot goes to the first member in the ranking of the map, without quotas.
+    /// Plain rendezvous hashing: each slot goes to its top-ranked member, without the shard map's
+    /// quotas on the number of slots per member.
     rendezvous: f64,
     map: f64,
 }
@@ -200,7 +203,7 @@ fn map_of(args: &DistributionArgs) -> Result<ShardMap, CliError> {
 
 fn map_of_weights(weights: &[u32]) -> Result<ShardMap, CliError> {
     let member = |(number, weight): (usize, &u32)| {
-        let id = MemberId::new(format!("cluster-{}", number + 1)).expect("letters and digits");
+        let id = MemberId::new(format!("cluster-{}", number + 1)).expect("the name is valid");
         Member { weight: *weight, ..Member::new(id, Vec::new()) }
     };
     let members = weights.iter().enumerate().map(member).collect();
@@ -220,8 +223,8 @@ fn family_of(name: KeyFamilyArg) -> KeyFamily {
     }
 }
 
-/// Two bars for each member, by the draft and by the map. `|` marks the number of keys it should
-/// get.
+/// Draws two bars for each member: its key count under the draft and under the map. `|` marks the
+/// expected count.
 fn write_bars(
     placement: &Placement,
     counts: &KeyCounts,

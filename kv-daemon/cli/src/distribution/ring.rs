@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// The number of points of a member, on average. As in ketama, weights only distribute them.
+/// The average number of points per member. As in ketama, weights change how the points are divided
+/// among the members, not their total.
 const POINTS: u64 = 160;
 
 pub struct Ring {
@@ -32,7 +33,7 @@ impl Ring {
     }
 }
 
-/// The same in every run: this hasher has fixed keys.
+/// A hash that is the same in every run, because `DefaultHasher::new` uses fixed keys.
 fn hash(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
@@ -43,7 +44,7 @@ fn hash(value: &impl Hash) -> u64 {
 mod tests {
     use super::*;
 
-    /// 160 points for each unit of weight needed gigabytes.
+    /// Regression: the ring used to have 160 points per unit of weight, which took gigabytes.
     #[test]
     fn large_weights_need_no_more_points_than_small_ones() {
         let points = |weights: [u64; 2]| {

@@ -32,8 +32,8 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
     }
 
     let installed = session.client.set_shard_map(&after).await?;
-    // Clusters that have a shard map fetch newer ones from each other, but a new member has no map
-    // yet. Besides, only the answer of a cluster shows that the map is in force there.
+    // Send the map to every cluster. Clusters that have a map fetch newer maps from each other, but
+    // a new cluster has none yet. Besides, only a cluster's answer confirms that it uses the map.
     let mut not_reached = Vec::new();
     for member in after.members() {
         if let Err(why) = send(session, member, &after).await {
@@ -76,8 +76,8 @@ fn is_confirmed() -> Result<bool, CliError> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Sends the shard map to a member, through the first of its nodes that accepts it. Sending a map
-/// twice does no harm.
+/// Sends the shard map to a member cluster, trying its nodes in turn. Sending a map twice does no
+/// harm.
 async fn send(session: &Session, member: &Member, map: &ShardMap) -> Result<(), String> {
     ask_in_turn(&super::servers(member), async |server| {
         match session.client.set_shard_map_at(server, map).await {

@@ -1,5 +1,5 @@
-//! `kv carp check`: asks every node of every cluster for its shard map and compares them. Exit code
-//! 8 if they differ or if a node does not answer.
+//! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps. Exit
+//! code 8 if they differ or if a node does not answer.
 
 use carp::ShardMap;
 use futures_util::future::join_all;

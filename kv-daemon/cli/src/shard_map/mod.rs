@@ -1,5 +1,5 @@
-//! `kv carp`: the commands for the shard map. Each has its own file; only `apply` changes a map
-//! that is in use.
+//! `kv carp`: the commands for the shard map, which assigns slots (groups of keys) to members
+//! (clusters). Each command has its own file; only `apply` changes a map that is in use.
 
 mod apply;
 mod check;
@@ -45,8 +45,8 @@ async fn load(session: &Session, file: Option<&Path>) -> Result<ShardMap, CliErr
     session.client.shard_map().await?.ok_or_else(|| CliError::other(no_map))
 }
 
-/// Reads a shard map from a file; `-` is standard input. If the file lists only members, assigns
-/// the slots, moving as few as possible if a map is in force.
+/// Reads a shard map from a file; `-` is standard input. If the file lists only members, this
+/// function assigns the slots, moving as few as possible compared with the current map `in_force`.
 pub fn read_file(path: &Path, in_force: Option<&ShardMap>) -> Result<ShardMap, CliError> {
     let file = if path.as_os_str() == "-" { Path::new("/dev/stdin") } else { path };
     let text = std::fs::read(file).map_err(|error| CliError::file(path, error))?;
@@ -57,7 +57,7 @@ pub fn read_file(path: &Path, in_force: Option<&ShardMap>) -> Result<ShardMap, C
     map.map_err(|error| CliError::file(path, error))
 }
 
-/// For each slot the index of its owner in `names`; `None` if `names` lacks an owner.
+/// For each slot the index of its owner in `names`; `None` if some owner is not in `names`.
 pub fn slot_owners(map: &ShardMap, names: &[&str]) -> Option<Vec<usize>> {
     let index = |slot| {
         let owner = map.owner(slot)?.id.as_str();

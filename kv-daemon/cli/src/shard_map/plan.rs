@@ -1,5 +1,6 @@
-//! `kv carp plan`: shows which slots would move if a cluster were added, drained, removed or given
-//! another weight. The clusters keep their shard map; `--out` writes the changed map to a file.
+//! `kv carp plan`: shows which slots (groups of keys) would move if a cluster were added, drained,
+//! removed or given another weight. The clusters keep their shard map; `--out` writes the changed
+//! map to a file.
 
 use std::io::Write;
 

@@ -1,4 +1,5 @@
-//! `kv carp route`: shows which cluster owns a key, and how the members rank for its slot.
+//! `kv carp route`: shows which cluster owns a key, and how the members (clusters) rank in
+//! rendezvous hashing for the key's slot.
 
 use serde_json::json;
 
@@ -7,8 +8,8 @@ use crate::exit::CliError;
 use crate::output::{self, Table, escaped};
 use crate::session::Session;
 
-/// How many members of the ranking to show. The owner is nearly always the first;
-/// the quotas can give a slot to another member.
+/// How many members of the ranking to show. The owner nearly always ranks first, but a slot goes to
+/// a lower-ranked member if the first already has its quota of slots.
 const SHOWN_MEMBERS_MAX: usize = 5;
 
 pub async fn route(session: &Session, args: &RouteArgs) -> Result<(), CliError> {

@@ -73,7 +73,8 @@ pub async fn delete(
 }
 
 pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<Deleted, Error> {
-    // The start stays as it is, so that the server refuses an empty prefix.
+    // Do not apply `bound` to the start: an empty prefix must stay empty, so that the server
+    // refuses it instead of deleting every key.
     let KeyRange { start: key, end } = KeyRange::with_prefix(prefix);
     let request = DeleteRangeRequest { key, range_end: bound(end), prev_kv: false };
     call(client, "KV/DeleteRange", &request, Access::Write).await.map(deleted)
@@ -111,8 +112,8 @@ pub async fn list(
     Ok(ListPage { items: kvs.into_iter().map(item).collect(), more, revision })
 }
 
-/// Executes an operation if the precondition holds. Returns its response, and the revisions of the key
-/// after it.
+/// Executes an operation if the precondition holds. Returns its response, and the key's record
+/// (without the value) after the operation.
 async fn write(
     client: &Client,
     key: Bytes,
@@ -157,7 +158,8 @@ async fn call<R: Message>(
     access: Access,
 ) -> Result<R, Error> {
     let deadline = Instant::now() + client.settings().timeout;
-    // One server that hangs leaves time for the others.
+    // With several servers, give each at most half of the timeout, so that one hung server leaves
+    // time for the others.
     let time_per_server = client.settings().timeout / client.settings().servers.len().min(2) as u32;
     let mut why = "no connection in time".to_owned();
     loop {
@@ -191,10 +193,10 @@ async fn call<R: Message>(
     }
 }
 
-/// Begins a call on the connection to this server, or on a new one.
+/// Begins a call on the cached connection to this server, or on a new connection if that fails.
 async fn open(client: &Client, server: &ServerUrl, method: &str) -> Result<Streaming, String> {
-    let kept = client.inner.channels.lock().await.get(server).cloned();
-    if let Some(channel) = kept
+    let cached = client.inner.channels.lock().await.get(server).cloned();
+    if let Some(channel) = cached
         && let Ok(stream) = channel.open(method).await
     {
         return Ok(stream);
@@ -226,12 +228,13 @@ fn error_of(status: Status, access: Access) -> Error {
     }
 }
 
-/// gRPC has no `max_stale`, so such a read is linearizable.
+/// Whether to request a stale read, which etcd calls "serializable". etcd's API has no `max_stale`,
+/// so a read with that limit is sent as linearizable.
 fn is_serializable(level: ReadLevel) -> bool {
     level == ReadLevel::Stale { max_stale: None }
 }
 
-/// In gRPC, a zero byte means that the range has no start, or no end.
+/// Encodes a range bound. In etcd's API, a single zero byte means "unbounded".
 fn bound(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }

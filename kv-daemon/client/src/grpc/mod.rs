@@ -1,5 +1,5 @@
-//! A connection for gRPC, to a node or to etcd, and the headers that both sides of a call use.
-//! `keys` carries out the requests of a [`Client`] on it.
+//! A connection for gRPC, to a node or to etcd, and the headers that both sides of a call use. The
+//! `keys` module sends the requests of a [`Client`] over this connection.
 
 pub(crate) mod keys;
 mod unvectored;
@@ -22,7 +22,8 @@ pub static GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// How many bytes the server may send before they are read, on one stream and on all together.
+/// The HTTP/2 flow control windows: how many unread bytes the server may send, per stream and per
+/// connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
@@ -36,7 +37,7 @@ pub struct Channel {
     pub metadata: HeaderMap,
 }
 
-/// A call with any number of requests and responses. Dropping it cancels it.
+/// A call with any number of requests and responses. Dropping this value cancels the call.
 #[derive(Debug)]
 pub struct Streaming {
     requests: SendStream<Bytes>,
@@ -50,7 +51,7 @@ impl Client {
     /// Opens a connection for gRPC, with the certificates and the token of this client.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A human-readable reason why the connection failed.
     pub async fn channel(&self, server: &ServerUrl) -> Result<Channel, String> {
         let stream = self.connect(server).await?;
         let handshake = Builder::new()
@@ -58,10 +59,12 @@ impl Client {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(Unvectored(stream));
         let (sender, mut connection) = handshake.await.map_err(|error| error.to_string())?;
-        let mut pings = connection.ping_pong().expect("it is taken once");
-        // This task ends when the channel and its calls are dropped, or the server closes the connection.
+        let mut pings = connection.ping_pong().expect("`ping_pong` is called only once");
+        // This task ends when the channel and its calls are dropped, or the server closes the
+        // connection.
         tokio::spawn(connection);
-        // A server that hangs accepts connections too. A write to it would have an unknown outcome.
+        // Ping first, because a hung server still accepts connections, and a write sent to it would
+        // have an unknown outcome.
         pings
             .ping(Ping::opaque())
             .await
@@ -137,12 +140,12 @@ impl Streaming {
                 let response = Encoding::Grpc.decode(message);
                 return response.map(Some).map_err(|why| Status::new(Code::Internal, why.message));
             }
-            let Some(piece) = responses.data().await.transpose().map_err(broken)? else {
+            let Some(chunk) = responses.data().await.transpose().map_err(broken)? else {
                 let trailers = responses.trailers().await.map_err(broken)?;
                 return read_status(&trailers.unwrap_or_default()).map(|()| None);
             };
-            responses.flow_control().release_capacity(piece.len()).map_err(broken)?;
-            self.buffer.extend_from_slice(&piece);
+            responses.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            self.buffer.extend_from_slice(&chunk);
         }
     }
 
@@ -160,7 +163,7 @@ fn broken(error: h2::Error) -> Status {
     Status::new(Code::Unavailable, error.to_string())
 }
 
-/// Adds the result of a call to its last headers.
+/// Adds the status of a call to its trailers (the final headers).
 pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
     let Err(Status { code, message }) = result else {
         headers.insert(&STATUS, HeaderValue::from_static("0"));
@@ -172,7 +175,7 @@ pub fn insert_status(headers: &mut HeaderMap, result: Result<(), Status>) {
     };
     let message: String = message.bytes().map(escape).collect();
     headers.insert(&STATUS, HeaderValue::from(code as u16));
-    headers.insert(&MESSAGE, message.parse().expect("it is visible ASCII"));
+    headers.insert(&MESSAGE, message.parse().expect("the escaped message is visible ASCII"));
 }
 
 fn read_status(headers: &HeaderMap) -> Result<(), Status> {

@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A socket without vectored writes. With them, h2 writes each message of 256 bytes or more by itself.
-/// Without them, it collects messages of up to 1 KiB in its buffer.
+/// A socket without vectored writes. With vectored writes, h2 makes a separate system call for each
+/// message of 256 bytes or more. Without them, h2 collects messages of up to 1 KiB in its buffer.
 #[derive(Debug)]
 pub struct Unvectored<S>(pub S);
 

@@ -12,7 +12,7 @@ use super::{decode_bytes, insert_bytes};
 pub struct GrantRequest {
     /// The time to live, such as `30s`.
     pub ttl: String,
-    /// 0: the store chooses the id.
+    /// The requested lease id, or 0 to let the store choose.
     #[serde(default)]
     pub id: u64,
 }
@@ -40,7 +40,7 @@ impl From<LeaseInfo> for LeaseJson {
 }
 
 impl LeaseJson {
-    /// The error says what is wrong with the JSON.
+    /// Parses a lease. The error says what is wrong with the JSON.
     pub(crate) fn parse(json: &[u8]) -> Result<LeaseInfo, String> {
         let received: LeaseJson = serde_json::from_slice(json).map_err(|why| why.to_string())?;
         let LeaseJson { id, ttl_ms, left_ms, keys, key_count } = received;

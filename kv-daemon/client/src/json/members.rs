@@ -1,4 +1,4 @@
-//! Changes of the members of a cluster as JSON.
+//! The JSON bodies of requests that change a cluster's members or its leader.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 pub struct AddRequest {
     /// `host:port` at which the node runs.
     pub address: String,
-    /// Its name or its node id. If given, the node at `address` must have it.
+    /// The node's name or node id. If given, it must match the node that answers at `address`.
     #[serde(alias = "node_id")]
     pub id: Option<String>,
-    /// Whether it becomes a voter when it has caught up.
+    /// Whether the node becomes a voter once it has caught up.
     #[serde(default = "yes")]
     pub voter: bool,
 }
@@ -20,7 +20,7 @@ pub struct AddRequest {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateRequest {
-    /// Its new address. The node must answer there.
+    /// The member's new address. The node must answer there.
     pub address: Option<String>,
     /// `true`: a read replica becomes a voter.
     pub voter: Option<bool>,

@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 /// has one.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemJson<'a> {
-    /// Its key; `None` if the reader knows it.
+    /// The record's key; `None` omits it, for a receiver that already knows the key.
     pub key: Option<&'a [u8]>,
     /// The record.
     pub record: &'a Record,
@@ -35,7 +35,7 @@ pub struct ItemJson<'a> {
 pub struct PageJson<'a> {
     /// The page.
     pub listed: &'a Listed,
-    /// The cluster whose keys these are, if others have keys too.
+    /// The cluster that these keys come from. Set only if other clusters hold keys too.
     pub cluster: Option<&'a MemberId>,
 }
 
@@ -92,7 +92,7 @@ impl Serialize for ItemJson<'_> {
     }
 }
 
-/// Bytes as text, or as base64 under the second name when they are not UTF-8.
+/// Serializes bytes as text under `name`, or as base64 under `name_b64` if they are not UTF-8.
 fn bytes_entry<M: SerializeMap>(
     map: &mut M,
     name: &str,
@@ -128,7 +128,7 @@ impl<'a> Serialize for PageJson<'a> {
     }
 }
 
-/// Adds a field: as text, or as base64 with another name when the bytes are not UTF-8.
+/// Adds a field: as text, or as base64 under `{name}_b64` when the bytes are not UTF-8.
 pub fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => fields.insert(name.to_owned(), text.into()),
@@ -136,12 +136,12 @@ pub fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// The `next` of a page that ends with this key.
+/// The cursor (the `next` field) of a page that ends with this key.
 pub fn encode_cursor(last: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(last)
 }
 
-/// The key that the `next` of a page stands for; `None` if it is not valid.
+/// The key that a page's cursor (its `next` field) encodes; `None` if the cursor is invalid.
 pub fn decode_cursor(cursor: &[u8]) -> Option<Bytes> {
     let key = URL_SAFE_NO_PAD.decode(cursor).ok()?;
     (1..=KEY_BYTES_MAX).contains(&key.len()).then(|| key.into())
@@ -161,8 +161,8 @@ pub(crate) struct ReceivedItem {
     lease: u64,
 }
 
-/// Reads the key and the value of an [`ItemJson`]; other fields do not matter. The error says what
-/// is wrong.
+/// Reads the key and the value of an [`ItemJson`]; other fields are ignored. The error says what is
+/// wrong.
 pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
     #[derive(Deserialize)]
     struct Received<'a> {
@@ -216,12 +216,12 @@ pub(crate) struct ReceivedPage {
     pub next: Option<String>,
     pub count: u64,
     pub revision: u64,
-    /// The cluster whose keys these are, if others have keys too.
+    /// The cluster that these keys come from. Set only if other clusters hold keys too.
     pub cluster: Option<String>,
 }
 
 impl ReceivedItem {
-    /// The key and the record. The value is empty if there is none; `None` if there is no key.
+    /// The key and the record, or `None` if the key is missing. A missing value becomes empty.
     pub fn decode(self) -> Option<(Bytes, Record)> {
         let key = decode_bytes(self.key.as_deref(), self.key_b64.as_deref());
         Some((key?, self.into_record()))
@@ -239,7 +239,7 @@ impl ReceivedItem {
     }
 }
 
-/// The bytes of a field that is there as text or as base64.
+/// The bytes of a field that is given as text or as base64.
 fn decode_bytes(text: Option<&str>, base64: Option<&str>) -> Option<Bytes> {
     match text {
         Some(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
@@ -279,7 +279,8 @@ mod tests {
         }
     }
 
-    /// Some programs escape each slash, and base64 has slashes too.
+    /// Checks that `\/` is accepted in base64 fields, because some JSON encoders escape every
+    /// slash.
     #[test]
     fn an_item_may_have_escapes_in_base64() {
         let item = parse_item(r#"{"key":"a\/b","value_b64":"\/w=="}"#);

@@ -90,7 +90,8 @@ impl<'de> Deserialize<'de> for ParsedOperation {
     }
 }
 
-/// The fields of all operations and compares. Each takes those it knows, and the rest are refused.
+/// The fields of all operations and compares. Each `into_*` method takes the fields that it uses,
+/// and `finish` rejects any that remain.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Fields<'a> {
@@ -127,17 +128,17 @@ struct Fields<'a> {
     lease: Option<u64>,
 }
 
-/// A text, borrowed from the document if it has no escapes.
+/// A string, borrowed from the document if it has no escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// A number or a text.
+/// A number or a string.
 enum Scalar<'a> {
     Number(u64),
     Text(Cow<'a, str>),
 }
 
-/// What a compare looks at.
+/// The property of a key that a compare tests.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Target {
@@ -331,7 +332,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// How many items a list has without `limit`.
+/// The default `limit` of a list operation.
 pub const LIST_ITEMS_DEFAULT: u32 = 1000;
 
 /// The bytes of a field that is given as text or as base64.
@@ -379,7 +380,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 
 /// A transaction as JSON, as [`parse`] reads it.
 ///
-/// `None` if it has a part that JSON has no form for: lists of revisions, queries and rewrites.
+/// `None` if the transaction uses something that the JSON format cannot express:
+/// `Test::RevisionAmong`, `Test::RevisionNotAmong`, `Operation::Query` or `Operation::Rewrite`.
 pub fn to_json(command: &Command) -> Option<Value> {
     let compares: Vec<Value> = command.compares.iter().map(compare_json).collect::<Option<_>>()?;
     let operations =

@@ -1,5 +1,5 @@
 //! The result of a transaction as JSON. It has one result for each operation that was executed,
-//! under the same name:
+//! named after the operation:
 //!
 //! ```json
 //! {"succeeded": true, "revision": 7, "results": [{"put": {"created": true, "version": 1}}, ...]}
@@ -28,8 +28,8 @@ impl Serialize for ResultJson<'_> {
     }
 }
 
-/// The results of one transaction; those of the transactions inside follow their own entries. The
-/// number says how many levels there can still be, this one included.
+/// The results of one transaction as a flat list: the entry of a nested transaction is followed by
+/// the results of its operations. The `usize` is the remaining nesting depth, including this level.
 struct ResultList<'a>(&'a [OperationResult], usize);
 
 impl Serialize for ResultList<'_> {
@@ -57,7 +57,7 @@ impl Serialize for ResultList<'_> {
                     list.serialize_element(&json!({ "expire": { "found": found } }))?;
                 }
                 OperationResult::Transaction { succeeded, results } => {
-                    // The results may come from another node, and have wrong numbers.
+                    // Do not trust the count or the depth: the results may come from another node.
                     let own = if self.1 == 1 { 0 } else { left.len().min(*results as usize) };
                     let (inside, rest) = left.split_at(own);
                     left = rest;
@@ -72,7 +72,7 @@ impl Serialize for ResultList<'_> {
     }
 }
 
-/// `{name: value}`
+/// Serializes as an object with a single field: `{name: value}`.
 struct Named<T>(&'static str, T);
 
 impl<T: Serialize> Serialize for Named<T> {
@@ -83,7 +83,7 @@ impl<T: Serialize> Serialize for Named<T> {
     }
 }
 
-/// The result of a transaction inside another one.
+/// The result of a nested transaction: whether it succeeded, and the results of its operations.
 struct Inner<'a>(bool, ResultList<'a>);
 
 impl Serialize for Inner<'_> {

@@ -1,6 +1,6 @@
 //! What a [`Call`](super::Call) and the program that drives it tell each other: the state of the
-//! node goes in with every step, the call answers with a [`Step`], and the driver reports its
-//! result as the next [`Input`].
+//! node goes in with every step, the call answers with a [`Step`], and the driver reports the
+//! result of that step as the next [`Input`].
 
 use bytes::Bytes;
 use carp::{MemberId, Ownership};
@@ -32,25 +32,25 @@ pub struct View<'a> {
     pub me: NodeId,
     /// The leader, as far as this node knows. This may be the node itself.
     pub leader: Option<NodeId>,
-    /// The term in which this node leads, if it does and has committed an entry of that term.
+    /// The current term, if this node is the leader and has committed an entry in that term.
     pub leads_in: Option<Term>,
     /// When this node last heard from the leader; on the leader, when it last heard from a quorum.
     pub contact: Option<Time>,
     /// The requests that the node can serve now.
     pub phase: Phase,
-    /// The slots that this cluster owns, as far as this node has applied the log. `None`: all keys,
-    /// because the cluster has no shard map.
+    /// The slots (groups of keys) that this cluster owns, as far as this node has applied the log.
+    /// `None`: all keys, because the cluster has no shard map.
     pub ownership: Option<&'a Ownership>,
 }
 
 /// Which requests a node can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// All except stale reads: the node is still restoring its state.
+    /// All requests except stale reads: the node is still restoring its state.
     Restoring,
-    /// All.
+    /// All requests.
     Serving,
-    /// No new ones: the node is shutting down.
+    /// No new requests: the node is shutting down.
     Stopping,
 }
 
@@ -77,8 +77,8 @@ pub enum Step {
         hops: u8,
     },
     /// Send [`Call::request`](super::Call::request) to a node of another cluster, with the call's
-    /// deadline and `hops`. Any of the URLs will do; try another one only if nothing was sent to
-    /// the previous one. Result: [`Input::Forwarded`].
+    /// deadline and `hops`. Any of the URLs will do; try the next URL only if nothing was sent to
+    /// the previous URL. Result: [`Input::Forwarded`].
     ForwardToCluster {
         /// The cluster that owns the key.
         cluster: MemberId,
@@ -88,8 +88,8 @@ pub enum Step {
         /// to know it.
         hops: u8,
     },
-    /// Wait until the leader differs from the one in the [`View`] of this step, but no longer than
-    /// `until`. Result in both cases: [`Input::Waited`].
+    /// Wait until the leader changes from the leader in the [`View`] of this step, but no longer
+    /// than `until`. Result in both cases: [`Input::Waited`].
     WaitForLeader {
         /// When to stop waiting.
         until: Time,
@@ -103,21 +103,22 @@ pub enum Step {
 pub enum Input {
     /// No step came before: the call begins.
     Begin,
-    /// Of [`Step::Propose`]: the outcome of the proposal.
+    /// Result of [`Step::Propose`]: the outcome of the proposal.
     Proposed(proposals::Outcome<Reply>),
-    /// Of [`Step::Propose`]: it was not proposed, because the store has reached its quota, and the
-    /// write [needs more memory](crate::quota::needs_room).
+    /// Result of [`Step::Propose`]: the command was not proposed, because the store has reached its
+    /// quota, and the write [needs more memory](crate::quota::needs_room).
     NoRoom,
-    /// Of [`Step::Barrier`]: the store has applied at least this index, or the barrier was refused.
+    /// Result of [`Step::Barrier`]: the store has applied at least this index, or the barrier was
+    /// refused.
     Barrier(Result<Index, ReadRefusal>),
-    /// Of [`Step::Read`]: the key belongs to another cluster.
+    /// Result of [`Step::Read`]: the key belongs to another cluster.
     WrongCluster,
-    /// Of [`Step::Forward`] and [`Step::ForwardToCluster`].
+    /// Result of [`Step::Forward`] and [`Step::ForwardToCluster`].
     Forwarded(Forwarded),
-    /// Of [`Step::WaitForLeader`].
+    /// Result of [`Step::WaitForLeader`].
     Waited,
-    /// The call's deadline passed before the step had a result. The result is ignored if it still
-    /// comes.
+    /// The call's deadline passed before the step had a result. A result that arrives later is
+    /// ignored.
     DeadlinePassed,
 }
 

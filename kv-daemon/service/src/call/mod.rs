@@ -82,7 +82,7 @@ pub struct Call {
     stage: Stage,
     /// The term in which this node led when the barrier began.
     barrier_term: Option<Term>,
-    /// When to stop waiting. Set when the first wait begins.
+    /// When to give up waiting for a leader or for another cluster. Set when the first wait begins.
     wait_until: Option<Time>,
     /// Why the call waits, or waited last.
     wait_reason: Reason,
@@ -118,8 +118,8 @@ impl Call {
         }
     }
 
-    /// Sets the epoch of the client's own shard map. A client that keeps one is told the owner of a
-    /// key of another cluster instead of having its request forwarded.
+    /// Sets the epoch of the client's own shard map. If such a client asks for a key of another
+    /// cluster, it is redirected to the owner instead of having its request forwarded.
     pub fn with_client_epoch(self, client_epoch: Option<u64>) -> Call {
         Call { client_epoch, ..self }
     }
@@ -187,7 +187,7 @@ impl Call {
                 }
                 Some(self.read_at(&store, *revision).map_err(Failure::without_outcome))
             }
-            // It changes nothing, so it can be applied to a view.
+            // The transaction only reads, so it can run on a copy-on-write clone of the store.
             Request::Transaction { command, only_reads: true, .. } => {
                 match store.view().apply(command) {
                     Reply::WrongCluster(_) => None,
@@ -235,12 +235,13 @@ impl Call {
                 store.get_at(key, revision).map(|record| Answer::Got { record, revision })
             }
             Request::List { query, .. } => store.list_at(query, revision).map(Answer::Listed),
-            _ => unreachable!("only these have a revision"),
+            _ => unreachable!("only a get or a list has a revision"),
         };
         answer.map_err(|Compacted { oldest }| Reason::Compacted { oldest })
     }
 
-    /// Refuses what the leader would refuse too, before anything is sent.
+    /// Refuses an invalid or oversized request before anything is sent. The leader would refuse it
+    /// too.
     fn validate(&self) -> Result<(), Reason> {
         self.request.validate().map_err(Reason::invalid)?;
         let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
@@ -297,7 +298,7 @@ impl Call {
             return self.wait_for_leader(now, view);
         };
         if self.request.needs_leader() && leader == view.me && view.leads_in.is_none() {
-            // It has just been elected.
+            // This node was just elected, and has not yet committed an entry in its term.
             return self.wait_for_leader(now, view);
         }
         if !self.request.is_write() && (leader == view.me || !self.request.needs_leader()) {
@@ -415,7 +416,8 @@ impl Call {
         result: Result<Index, ReadRefusal>,
     ) -> Step {
         let reason = match result {
-            // Another leader may have answered the barrier.
+            // Leadership changed during the barrier, so another leader may have answered it. Only
+            // the current leader may serve this request: start over.
             Ok(_) if self.request.needs_leader() && view.leads_in != self.barrier_term => {
                 return self.attempt(now, view);
             }
@@ -483,14 +485,14 @@ impl Call {
         self.wait(now, pause, Reason::NoLeader)
     }
 
-    /// Retries after a short pause, because another cluster is unreachable or has not finished a
-    /// handoff.
+    /// Retries after a short pause, because another cluster is unreachable or has not finished
+    /// handing the key over to this cluster.
     fn retry_later(&mut self, now: Time, reason: Reason) -> Step {
         self.wait(now, RETRY_PAUSE, reason)
     }
 
-    /// Waits for `pause` and then retries. [`LEADER_WAIT_MAX`] after its first wait, the call fails
-    /// with `reason` instead.
+    /// Waits for `pause` and then retries. Once [`LEADER_WAIT_MAX`] has passed since the call first
+    /// waited, fails with `reason` instead.
     fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Step {
         let wait_until = self.deadline.min(now + LEADER_WAIT_MAX);
         let wait_until = *self.wait_until.get_or_insert(wait_until);
@@ -528,8 +530,8 @@ impl Call {
     }
 }
 
-/// Whether the request was refused because of the state of that node, so that another node may
-/// accept it.
+/// Whether the refusal is due to the state of the refusing node, so that another node may accept
+/// the request.
 fn another_node_may_accept(reason: &Reason) -> bool {
     matches!(
         reason,
@@ -542,7 +544,7 @@ fn another_node_may_accept(reason: &Reason) -> bool {
     )
 }
 
-/// The answer to a request whose command had this reply, or why nothing was changed.
+/// Converts the store's reply to the answer for `request`, or to the reason why nothing changed.
 ///
 /// # Panics
 /// If no command of this request can have this reply.

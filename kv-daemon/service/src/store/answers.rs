@@ -4,8 +4,8 @@
 //!
 //! The answers are part of the replicated state, and are looked up before anything else is checked.
 //! The leader proposes to forget them after [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR).
-//! The store never forgets one earlier to make room: it refuses further writes with a retry key
-//! instead.
+//! The store never forgets an answer early to make room: when full, it refuses new writes that have
+//! a retry key.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::store::command::Reply;
 ///
 /// | bytes | field |
 /// |---|---|
-/// | 1 | 6; or 9 if the values that it reads are not part of its answer |
+/// | 1 | 6; or 9 if the kept answer omits the values that the command reads |
 /// | int, n | length of the retry key (1 to 128), key |
 /// | n | the command |
 pub(crate) const ONCE: u8 = 6;
@@ -38,10 +38,10 @@ pub(crate) const ONCE_WITHOUT_VALUES: u8 = 9;
 /// | int | forget all answers to entries below this index |
 pub(crate) const FORGET: u8 = 7;
 
-/// How much memory the answers may take: about 200,000 of the usual size.
+/// How much memory the answers may take: enough for about 200,000 typical answers.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// What an answer takes besides its key and its results.
+/// The memory overhead of an answer, in addition to its retry key and its results.
 const ANSWER_BYTES: u64 = 200;
 
 /// The kept answers.
@@ -59,9 +59,9 @@ type RetryKey = super::record::Key;
 /// A write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Answered {
-    /// The index of its entry.
+    /// The index of the write's log entry.
     index: u64,
-    /// The XXH64 of the command, to notice another one with the same retry key.
+    /// The XXH64 of the command, to detect a different command with the same retry key.
     command: u64,
     /// Shared, so that copying a part of the map, or taking a snapshot, copies no results.
     reply: Arc<StoredReply>,
@@ -78,8 +78,8 @@ enum StoredReply {
 /// The answers as they are stored in a snapshot.
 pub(crate) type StoredAnswers = Vec<(Bytes, Answered)>;
 
-/// Whether the kept answer includes the values that the write has read. For a put or delete it does
-/// not: if the condition fails, the client only gets the revision.
+/// Whether the kept answer includes the values that the write has read. For a put or delete the
+/// values are omitted: if the condition fails, the client only gets the revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeepValues {
     Yes,
@@ -134,8 +134,9 @@ pub(crate) fn fingerprint(command: &[u8]) -> u64 {
 }
 
 impl Answers {
-    /// The reply to a command with this retry key, if it was carried out before or has to be
-    /// refused.
+    /// Returns the kept reply if the command was already carried out, or a refusal if another
+    /// command used the retry key or there is no room. `None` means: execute the command. `command`
+    /// is the command's `fingerprint`.
     pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
         match self.by_key.get(retry_key) {
             Some(answered) if answered.command == command => Some((*answered.reply).clone().into()),
@@ -194,7 +195,7 @@ impl Answers {
         self.by_key.get(retry_key).is_some()
     }
 
-    /// The index of the oldest answer.
+    /// The log index of the oldest answer.
     pub fn oldest(&self) -> Option<Index> {
         self.by_index.iter().next().map(|((index, _), ())| Index(*index))
     }
@@ -203,11 +204,13 @@ impl Answers {
         self.by_key.iter().map(|(key, answered)| (key.to_bytes(), answered.clone())).collect()
     }
 
-    /// Checks the answers of a snapshot. The error says what is wrong with them.
+    /// Rebuilds the answers from a snapshot, and validates them. The error says what is wrong with
+    /// them.
     pub fn restore(stored: StoredAnswers) -> Result<Answers, &'static str> {
         let mut answers = Answers::default();
         for (key, answered) in stored {
-            // A second answer for a key would be counted, and never forgotten.
+            // Refuse duplicates: `bytes` would count both answers, but `forget` would subtract only
+            // one.
             if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) || answers.contains(&key) {
                 return Err("a retry key is empty, too long or there twice");
             }

@@ -13,7 +13,7 @@ use crate::request::{ListQuery, ListShape, Record};
 pub struct FolderPage {
     /// Keys with their records, and subfolders without one, in the order of the list.
     pub items: Vec<(Bytes, Option<Record>)>,
-    /// The last item if more pages follow. It is the `after` of the next one.
+    /// The last item if more pages follow. Pass it as `after` to get the next page.
     pub next: Option<Bytes>,
 }
 
@@ -22,14 +22,15 @@ impl Store {
     /// size of the page, and not on the number of keys in the subfolders.
     pub fn folder(&self, query: &ListQuery, separator: u8) -> FolderPage {
         assert!(separator.is_ascii(), "a separator is an ASCII character");
-        let above = query.range.common_prefix().len();
+        let prefix_len = query.range.common_prefix().len();
         let folder_of = |key: &[u8]| {
-            let at = key.get(above..)?.iter().position(|byte| *byte == separator)?;
-            Some(Bytes::copy_from_slice(&key[..=above + at]))
+            let at = key.get(prefix_len..)?.iter().position(|byte| *byte == separator)?;
+            Some(Bytes::copy_from_slice(&key[..=prefix_len + at]))
         };
         let mut rest = query.clone();
         let skip = |rest: &mut ListQuery, item: Bytes| match folder_of(&item) {
-            // In descending order, all keys of the folder come before its name.
+            // Ascending: jump past all keys of the subfolder. Descending needs no jump, because
+            // those keys are all greater than the subfolder's name.
             Some(folder) if !rest.reverse => {
                 let start = KeyRange::with_prefix(&folder).end;
                 rest.range.start = start.max(rest.range.start.clone());

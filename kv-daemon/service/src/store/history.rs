@@ -1,9 +1,10 @@
-//! The last changes of the store. Watches read them, and reads of an older revision undo them.
+//! The recent changes of the store. Watches read them, and reads of an older revision undo them.
 //!
-//! The history is part of the replicated state, so every node has the same one, also after a
-//! restart or after it got a snapshot. Applying a write only adds to it. The leader proposes
-//! [compactions](Store::compact) when it gets too large ([`crate::upkeep`]), since a limit that
-//! differs between nodes must not decide what the state is.
+//! The history is part of the replicated state, so it is identical on every node, even after a
+//! restart or after installing a snapshot. Applying a write only adds to the history. The leader
+//! proposes [compactions](Store::compact) when the history gets too large ([`crate::upkeep`]).
+//! Nodes do not compact on their own, because their limits may differ and their states would
+//! diverge.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,12 +15,12 @@ use super::record::{Key, Stored};
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 
-/// What a change takes in memory besides the bytes of the key and of the value that it replaced:
-/// 168 bytes in the map, and the overhead of the buffer of the old value.
+/// The memory that a change takes in addition to the bytes of the key and of the value that it
+/// replaced: 168 bytes in the map, and the overhead of the buffer of the old value.
 const CHANGE_BYTES: u64 = 196;
 
-/// How many changes one compaction forgets at most, unless a single transaction has more. A node
-/// sends no heartbeats meanwhile.
+/// How many changes one compaction forgets at most, unless a single transaction has more. The limit
+/// exists because a node sends no heartbeats while it compacts.
 const FORGOTTEN_MAX: usize = 100_000;
 
 /// The changes of the revisions from `first` on.
@@ -69,7 +70,8 @@ impl History {
         self.bytes
     }
 
-    /// Adds a change at this revision, which is not below that of the last one.
+    /// Adds a change at this revision, which must not be lower than the revision of the last
+    /// change.
     pub fn push(&mut self, revision: u64, change: Change) {
         let is_same = self.last.revision == revision && self.changes.len() != 0;
         let number = if is_same { self.last.number + 1 } else { 0 };
@@ -78,8 +80,9 @@ impl History {
         self.changes.append(self.last, change);
     }
 
-    /// Sets the lease in the last change, if that is a put of this key at this revision. So the
-    /// event of a put names the lease that the next operation gives to the key.
+    /// Sets the lease in the last change, if that change is a put of this key at this revision. A
+    /// put with a lease is two operations (put, then expire); this makes the put's event show the
+    /// lease.
     pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
         if self.last.revision == revision
             && let Some(change) = self.changes.get_mut(&self.last)
@@ -167,8 +170,8 @@ impl Store {
     }
 
     /// The changes of keys of a range, from this id on. Looks at up to `visited_max` changes.
-    /// Returns the id to continue with; its revision is above the store's if there were no more
-    /// changes.
+    /// Returns the id to continue with; if no changes remain, the revision of that id is above the
+    /// store's revision.
     pub fn changes(
         &self,
         range: &KeyRange,
@@ -215,8 +218,9 @@ impl Store {
         Ok(from.max(EventId { revision: self.revision + 1, number: 0 }))
     }
 
-    /// What has to be undone to get a range as it was at an older revision: for each key that has
-    /// changed since, its record at that revision.
+    /// For each key in `range` that has changed since `revision`, returns its record at that
+    /// revision (`None` if it did not exist). Overlaying these on the current keys gives the old
+    /// state.
     pub(super) fn undone(
         &self,
         range: &KeyRange,

@@ -1,9 +1,10 @@
 //! Leases. If nobody renews a lease in time, it ends, and its keys are deleted.
 //!
 //! The store knows which keys belong to which lease, but has no clock. The leader notices that a
-//! lease was not renewed, and proposes its end ([`crate::upkeep`]). Each lease has a number that is
-//! never used again, so an end always means the lease for which it was proposed. A key with a time
-//! to live of its own has a lease without an id, which no other key can have.
+//! lease was not renewed, and proposes its end ([`crate::upkeep`]). Besides the id that clients
+//! see, each lease has an internal number that is never reused. The leader names leases by number,
+//! so a late proposal cannot end a newer lease with the same id. A key with its own time to live
+//! gets a private lease without an id.
 
 use std::ops::Bound;
 
@@ -27,14 +28,15 @@ use crate::store::transaction::RANGE_KEYS_MAX;
 /// The first byte of a [`LeaseCommand`].
 pub(crate) const LEASES: u8 = 5;
 
-/// About how much memory the leases and the names of their keys may take. Beyond it, new leases are
-/// refused.
+/// About how much memory the leases and the names of their keys may take. Beyond this limit, new
+/// leases are refused.
 const BYTES_MAX: u64 = 256 << 20;
 
-/// What a lease, or a key with a lease, takes besides the name of the key.
+/// The memory overhead of a lease, or of a key with a lease, in addition to the name of the key.
 const ENTRY_BYTES: u64 = 40;
 
-/// How many keys a lease may have. They are all deleted when it ends, in one step.
+/// How many keys a lease may have. The limit exists because all its keys are deleted in one step
+/// when the lease ends.
 const KEYS_MAX: u64 = RANGE_KEYS_MAX as u64;
 
 /// How many keys of a lease are listed.
@@ -53,26 +55,27 @@ const KEYS_LISTED_MAX: usize = 1000;
 pub enum LeaseCommand {
     /// Creates a lease.
     Grant {
-        /// Its id; 0: the store chooses one.
+        /// The id of the lease; 0 lets the store choose an id.
         id: u64,
-        /// How long it lives after it was renewed.
+        /// The lease's time to live, counted from the last renewal.
         ttl_ms: u64,
-        /// A key of the cluster that has the lease. Another cluster refuses it. Empty: any cluster.
+        /// A routing key: only the cluster that owns this key accepts the command. If `key` is
+        /// empty, any cluster accepts the command.
         key: Bytes,
     },
     /// Ends a lease at the request of a client.
     Revoke {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
         /// As for [`LeaseCommand::Grant`].
         key: Bytes,
     },
     /// Ends leases that were not renewed in time.
     End {
-        /// Ignored unless it is the term of the entry: a later leader gives every lease its full
-        /// time again.
+        /// The term of the leader that saw the leases expire. The command is ignored if its log
+        /// entry has a different term, because a new leader restarts every lease's time to live.
         term: Term,
-        /// The numbers of the leases.
+        /// The internal numbers (not the ids) of the leases.
         numbers: Vec<u64>,
     },
 }
@@ -83,7 +86,7 @@ pub(crate) struct Lease {
     /// 0 for the lease of a key with a time to live of its own.
     pub id: u64,
     pub ttl_ms: u64,
-    /// The number of its keys.
+    /// How many keys are attached to the lease.
     #[serde(skip)]
     pub key_count: u64,
 }
@@ -91,18 +94,18 @@ pub(crate) struct Lease {
 /// All leases and their keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leases {
-    /// By number.
+    /// All leases, by internal number.
     all: OrderedMap<u64, Lease>,
-    /// The number of each id.
+    /// Maps the id of a lease to its internal number.
     numbers: OrderedMap<u64, u64>,
     /// The keys of each lease, by its number.
     keys: OrderedMap<(u64, Key), ()>,
-    /// The number of the lease of each key that has one.
+    /// Maps each key that has a lease to the internal number of that lease.
     of_key: OrderedMap<Key, u64>,
     /// The number of the newest lease.
     last_number: u64,
-    /// The last id that the store has chosen. It never chooses one twice: a client that does not
-    /// know yet that its lease has ended must not end the lease of another client.
+    /// The last id that the store has chosen. The store never chooses an id twice: a client that
+    /// does not know yet that its lease has ended must not end the lease of another client.
     last_id: u64,
     /// The size of the names of all keys with a lease.
     key_bytes: u64,
@@ -178,7 +181,8 @@ impl Leases {
         self.all.len()
     }
 
-    /// Whether new leases are refused, also those of single keys.
+    /// Whether new leases are refused, including the private leases of keys with their own time to
+    /// live.
     pub fn are_full(&self) -> bool {
         let entries = self.all.len() + self.of_key.len();
         BYTES_MAX < self.key_bytes + ENTRY_BYTES * entries as u64
@@ -195,7 +199,7 @@ impl Leases {
     }
 
     /// Checks that these leases exist and have room for more keys. `ids` names a lease once for
-    /// each key that it is to get.
+    /// each key that will be attached to that lease.
     pub fn check(&self, ids: &[u64]) -> Result<(), Refusal> {
         for id in ids {
             let lease = self.number_of(*id).and_then(|number| self.get(number));
@@ -207,7 +211,7 @@ impl Leases {
         Ok(())
     }
 
-    /// The leases that were granted after this one, by number.
+    /// The leases that were granted after the lease with this number, oldest first.
     pub fn after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
         self.all.range(Bound::Excluded(&number))
     }
@@ -227,20 +231,21 @@ impl Leases {
     }
 
     /// Chooses an id that no lease has, and that was never chosen before. `cluster` is the name of
-    /// this cluster if it has a shard map. Each cluster begins with another number, so that a
+    /// this cluster if it has a shard map. Each cluster starts from a different id, so that a
     /// request that reaches the wrong cluster does not renew or end a lease there.
     fn new_id(&mut self, cluster: Option<&MemberId>) -> u64 {
         let begin = cluster.map_or(0, |name| {
             // Many JSON parsers keep only 53 bits of a number: 20 bits of the hash and 32 to count.
             (XxHash64::oneshot(0, name.as_str().as_bytes()) >> 44) << 32
         });
-        // Ids that clients chose may be in the way.
+        // Skip ids that clients have chosen.
         let free = (self.last_id.max(begin) + 1..).find(|id| self.number_of(*id).is_none());
-        self.last_id = free.expect("2^64 ids");
+        self.last_id = free.expect("the 2^64 ids never run out");
         self.last_id
     }
 
-    /// Takes a key from its lease, because it was written or deleted, or gets another lease.
+    /// Detaches a key from its lease, because the key was written or deleted, or gets another
+    /// lease.
     pub fn detach(&mut self, key: &[u8]) {
         if self.of_key.len() == 0 {
             return;
@@ -285,7 +290,8 @@ impl Leases {
         }
     }
 
-    /// Checks the leases of a snapshot. The error says what is wrong with them.
+    /// Rebuilds the leases from a snapshot, and validates them. The error says what is wrong with
+    /// them.
     pub fn restore(stored: StoredLeases) -> Result<Leases, &'static str> {
         let StoredLeases { last_number, last_id, .. } = stored;
         if COUNTER_MAX < last_number.max(last_id) {
@@ -335,7 +341,7 @@ impl Store {
             Expiry::Never => return true,
             Expiry::After { ttl_ms } => self.leases.grant(Lease { id: 0, ttl_ms, key_count: 0 }),
             Expiry::WithLease { id } => {
-                self.leases.number_of(id).expect("the transaction was refused without the lease")
+                self.leases.number_of(id).expect("`Leases::check` has found the lease")
             }
         };
         self.leases.attach(key, number);
@@ -393,7 +399,7 @@ impl Store {
         Some(LeaseInfo { id, ttl_ms, left_ms: None, keys, key_count })
     }
 
-    /// The ids of leases after this one, at most `limit`.
+    /// The lease ids greater than `after`, in order, at most `limit`.
     pub(crate) fn lease_ids(&self, after: u64, limit: usize) -> Vec<u64> {
         self.leases.numbers.range(Bound::Excluded(&after)).take(limit).map(|(id, _)| *id).collect()
     }
@@ -404,7 +410,7 @@ impl Store {
         self.leases.of_key(key).map(|lease| (lease.id, lease.ttl_ms))
     }
 
-    /// The number of leases, including those of single keys.
+    /// The number of leases, including the private leases of keys with their own time to live.
     pub fn lease_count(&self) -> u64 {
         self.leases.len() as u64
     }

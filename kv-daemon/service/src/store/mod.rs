@@ -1,6 +1,6 @@
-//! The store: an ordered map of all keys, in memory, and a revision that counts its changes. It
-//! also contains its last changes (`history`), the leases (`leases`), and the answers to writes
-//! that may be repeated (`answers`).
+//! The store: an ordered map of all keys, in memory, and a revision that counts the changes. The
+//! store also contains its recent changes (`history`), the leases (`leases`), and the saved answers
+//! to writes that clients may retry (`answers`).
 //!
 //! Clones of the map share their nodes, so cloning the store is cheap and gives a consistent view
 //! that blocks no writer: snapshots and lists read a clone. The result of [`Store::apply`] depends
@@ -9,15 +9,15 @@
 //!
 //! Rules:
 //! - An empty store is at revision 1, because for clients of etcd 0 means "the current revision".
-//! - Each transaction that writes or deletes keys raises the revision by one, and so does the end
-//!   of leases that have keys. A transaction that only sets when keys expire, or deletes a key that
-//!   does not exist, does not.
+//! - Each transaction that writes or deletes keys raises the revision by one, and so does ending
+//!   leases that have keys. The revision stays the same if a transaction only sets when keys
+//!   expire, or deletes a key that does not exist.
 //! - A key's `mod_revision` is the store's revision right after the key's last change. So no two
 //!   states of a key have the same `mod_revision`, even if the key was deleted in between.
 //! - `1 <= create_revision <= mod_revision <= revision` and `1 <= version`.
-//! - If several clusters share a shard map, keys of other clusters are neither read nor written. A
-//!   write is checked when it is applied, a read against the same view of the store that it reads.
-//!   A slot (a group of keys, see `carp`) that this cluster does not serve holds no keys.
+//! - If several clusters share a shard map, keys of other clusters are neither read nor written.
+//!   Ownership is checked when a write is applied, and for a read in the view that supplies the
+//!   data. A slot (a group of keys, see `carp`) that this cluster does not serve holds no keys.
 
 pub(crate) mod answers;
 pub mod command;
@@ -60,7 +60,7 @@ use crate::store::record::{Key, Stored};
 /// not take too much memory. The first item is included whatever its size.
 pub const LIST_BYTES_MAX: usize = 8 << 20;
 
-/// What an item of a result takes besides its key and value.
+/// The size counted for each item of a result, in addition to its key and value.
 const ITEM_BYTES: usize = 100;
 
 /// The replicated state. A clone is a view that does not change.
@@ -70,10 +70,10 @@ pub struct Store {
     pub(crate) revision: u64,
     /// The total size of all keys and values.
     pub(crate) bytes: u64,
-    /// The last changes.
+    /// The recent changes.
     pub(crate) history: History,
     pub(crate) leases: Leases,
-    /// The answers to writes with a retry key.
+    /// The saved answers to writes with a retry key (an idempotency key chosen by the client).
     pub(crate) answers: Answers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
@@ -111,22 +111,22 @@ pub enum LogCommand {
     Sharding(ShardCommand),
     /// A command about leases.
     Lease(LeaseCommand),
-    /// A transaction or a command about leases with a retry key. It is carried out only once.
+    /// A transaction or lease command that has a retry key, and so is executed only once.
     Once {
-        /// The key by which a client recognizes it.
+        /// The idempotency key that the client sends with every retry of this command.
         retry_key: Bytes,
-        /// Identifies the command.
+        /// A hash of the command, to detect that a retry key is reused for a different command.
         fingerprint: u64,
-        /// Whether the values that it reads are part of its answer.
+        /// Whether the saved answer includes the values that the command read.
         keeps_values: bool,
         /// The command.
         command: Box<LogCommand>,
     },
     /// Forget the changes before this revision.
     Compact(u64),
-    /// Forget the answers to entries below this index.
+    /// Forget the saved answers to log entries below this index.
     Forget(Index),
-    /// Keep a view of the store, to compare replicas.
+    /// Keep a clone of the store at this log index, so that the replicas can be compared.
     Checkpoint,
 }
 
@@ -158,8 +158,8 @@ impl LogCommand {
         }
     }
 
-    /// Whether this version knows the kind of a command, which is its first byte. If it has a retry
-    /// key, the kind of the command inside counts.
+    /// Whether this version of the program knows the command's kind (its first byte). For a command
+    /// with a retry key, the kind of the wrapped command is checked.
     pub fn is_known(command: &Bytes) -> bool {
         let inner = match command.first() {
             Some(&(ONCE | ONCE_WITHOUT_VALUES)) => decode_with_retry_key(command).ok(),
@@ -174,7 +174,7 @@ impl LogCommand {
         Bytes::from_static(&[CHECKPOINT])
     }
 
-    /// Whether it is certain to be applied in about a millisecond.
+    /// Whether applying the command is certain to take at most about a millisecond.
     pub fn is_short(&self) -> bool {
         match self {
             LogCommand::Transaction(command, _) => command.is_short(),
@@ -189,7 +189,7 @@ impl LogCommand {
 }
 
 impl Store {
-    /// Applies a command that is not in a log: a transaction that only reads, or a test.
+    /// Applies a command outside of the log. Used for read-only transactions and in tests.
     pub fn apply(&mut self, command: &Bytes) -> Reply {
         match LogCommand::decode(command) {
             Ok(command) => self.apply_at(LogPosition::default(), command),
@@ -237,8 +237,8 @@ impl Store {
         }
     }
 
-    /// Reads the record that a key had at a revision, which is not above the store's. Visits all
-    /// changes since then.
+    /// Reads the record that a key had at `revision`, which must not exceed the store's revision.
+    /// Visits all changes since then.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, Compacted> {
         let range = KeyRange::of_key(key);
         let undone = self.undone(&range, revision)?;
@@ -259,8 +259,8 @@ impl Store {
         page(query, self.revision, self.matching(query))
     }
 
-    /// Reads one page as it was at a revision, which is not above the store's. Visits all changes
-    /// since then.
+    /// Reads one page as it was at `revision`, which must not exceed the store's revision. Visits
+    /// all changes since then.
     pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<Listed, Compacted> {
         let undone = self.undone(&query.range, revision)?;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
@@ -283,10 +283,10 @@ impl Store {
         self.ownership.as_ref()
     }
 
-    /// Checks a new shard map without applying it. Returns what this cluster, called `me`, would
-    /// own under it, or `None` if it already follows this map. If the cluster would lose slots,
-    /// this visits all keys: about 0.1 s for a million. The error says why this cluster must not
-    /// follow the map.
+    /// Checks a new shard map without applying it. Returns the slots that this cluster, called
+    /// `me`, would own under the map, or `None` if the cluster already follows the map. If the
+    /// cluster would lose slots, the check visits all keys: about 0.1 s for a million. The error
+    /// says why this cluster must not follow the map.
     pub fn check_map(&self, me: &MemberId, map: ShardMap) -> Result<Option<Ownership>, MapRefused> {
         let (slots, seed) = (map.slots(), map.seed());
         let keys_in = |lost: &[bool]| {
@@ -310,7 +310,7 @@ impl Store {
         loads
     }
 
-    /// A store with the same history and revision, but nothing else. It is only of use for watches.
+    /// A store with the same history and revision, but nothing else. Only useful for watches.
     #[must_use]
     pub fn only_history(&self) -> Store {
         Store { history: self.history.clone(), revision: self.revision, ..Store::default() }
@@ -322,9 +322,10 @@ impl Store {
         Store { history: History::starting_at(self.revision), ..self.clone() }
     }
 
-    /// The same store without its history, and with all revisions raised by this much, so that no
-    /// condition or watch with an earlier revision fits it. The store is one revision further than
-    /// its last change, because the history lacks that change. Visits all keys.
+    /// The same store without its history, and with all revisions raised by `by`, so that no
+    /// condition or watch with an earlier revision matches. The store's own revision is raised by
+    /// one more: a history must contain the changes of its oldest revision, and this one is empty.
+    /// Visits all keys.
     #[must_use]
     pub fn with_revisions_raised(&self, by: u64) -> Store {
         let mut map = Builder::new();
@@ -339,8 +340,8 @@ impl Store {
         Store { map: map.finish(), revision, history, ..self.clone() }
     }
 
-    /// Counts the changes of the store; see the rules above. It also rises when a cluster
-    /// [begins with an older store](Store::with_revisions_raised).
+    /// Counts the changes of the store; see the rules at the top of this file. The revision also
+    /// jumps when a new cluster [starts from old data](Store::with_revisions_raised).
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -388,7 +389,8 @@ impl Store {
         }
     }
 
-    /// The keys that the query selects, in its order, after `after`. A count has no `after`.
+    /// The keys that the query selects, in the query's order, starting after `query.after`. A count
+    /// ignores `query.after`.
     fn matching<'a>(
         &'a self,
         query: &'a ListQuery,
@@ -438,7 +440,7 @@ fn page<'a>(
     listed
 }
 
-/// Merges two sequences without common keys. `comes_first` is the order of both.
+/// Merges two sequences that have no key in common. Both must be sorted by `comes_first`.
 fn merge<'a>(
     a: impl Iterator<Item = (&'a Key, &'a Stored)>,
     b: impl Iterator<Item = (&'a Key, &'a Stored)>,

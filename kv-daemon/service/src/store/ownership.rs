@@ -1,8 +1,9 @@
 //! The commands in the log about sharding: which shard map this cluster follows, and which slots
 //! other clusters no longer serve.
 //!
-//! The first byte distinguishes them from the transactions of [`crate::store::command`]. The rules
-//! for handing over slots are in [`carp::Ownership`]; this file defines the encoding.
+//! The first byte distinguishes these commands from the transactions of [`crate::store::command`].
+//! The rules for handing over slots (groups of keys) are in [`carp::Ownership`]; this file defines
+//! the encoding.
 //!
 //! | set map: bytes | field |
 //! |---|---|
@@ -45,7 +46,7 @@ pub enum ShardCommand {
     },
     /// Start to serve the slots that their previous owners no longer serve.
     CompleteHandoffs {
-        /// The latest report of each other cluster.
+        /// How far each other cluster has got with its handoffs, according to its latest report.
         reports: BTreeMap<MemberId, MapProgress>,
     },
 }
@@ -53,9 +54,10 @@ pub enum ShardCommand {
 /// Some of the keys belong to another cluster. Nothing was read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
-    /// All keys belong to the same other cluster, or this cluster does not serve them yet.
+    /// All keys belong to the same other cluster, or they belong to this cluster, but their handoff
+    /// is not complete.
     Elsewhere,
-    /// The keys belong to more than one cluster. These are the keys of each cluster.
+    /// The keys belong to more than one cluster. Holds the keys, grouped by cluster.
     SeveralClusters(BTreeMap<MemberId, Vec<Bytes>>),
 }
 
@@ -72,7 +74,7 @@ impl ShardCommand {
             ShardCommand::CompleteHandoffs { reports } => {
                 out.put_u8(COMPLETE_HANDOFFS);
                 out.put_u16_le(
-                    u16::try_from(reports.len()).expect("a shard map has far fewer members"),
+                    u16::try_from(reports.len()).expect("the number of clusters fits into a u16"),
                 );
                 for (cluster, MapProgress { epoch, released_up_to }) in reports {
                     put_name(&mut out, cluster);

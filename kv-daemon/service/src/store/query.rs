@@ -21,17 +21,17 @@ pub struct Query {
     pub created: RangeInclusive<u64>,
     /// Only keys that were last changed at one of these revisions.
     pub modified: RangeInclusive<u64>,
-    /// Items that are equal in this respect are in ascending order of their keys.
+    /// The field to sort by. Ties are in ascending order of their keys.
     pub sort_by: SortBy,
-    /// In descending order.
+    /// Whether to sort in descending order.
     pub reverse: bool,
     /// The maximum number of items.
     pub limit: u64,
-    /// What the result contains.
+    /// Whether to return keys with values, only keys, or only a count.
     pub shape: ListShape,
 }
 
-/// What decides the order of the items. The numbers are those in the log.
+/// The field by which items are sorted. The discriminants are stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortBy {
     /// The bytes of the key.
@@ -82,8 +82,8 @@ impl Query {
 }
 
 impl Store {
-    /// Executes a query. The `count` of the result is the number of all keys in the range, and its
-    /// `revision` is the current one. `next` is set if the limit has left out items.
+    /// Executes a query. In the result, `count` is the number of all keys in the range, `revision`
+    /// is the store's current revision, and `next` is set if the limit has left out items.
     ///
     /// # Errors
     /// The revision cannot be read, or several items together are larger than `bytes_max`.

@@ -1,8 +1,8 @@
 //! The representation of a key and its value in memory.
 //!
 //! A [`Key`] owns its bytes instead of being a slice of the log entry. The map keeps copies of keys
-//! in its inner nodes, and if they were slices, such a copy would keep a whole log entry in memory
-//! long after its value was replaced or deleted. Short keys are stored inline in the nodes of the
+//! in its inner nodes. If keys were slices, such a copy would keep a whole log entry in memory long
+//! after the key's value was replaced or deleted. Short keys are stored inline in the nodes of the
 //! map, so most keys need no allocation.
 
 use std::borrow::Borrow;
@@ -32,7 +32,7 @@ enum Repr {
 /// The value and the revisions of a key in the map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
-    /// A slice of the log entry that wrote it, or a buffer of its own; see [`value_to_keep`].
+    /// A slice of the log entry that wrote the value, or a separate buffer; see [`value_to_keep`].
     pub value: Bytes,
     pub create_revision: u64,
     pub mod_revision: u64,
@@ -88,7 +88,7 @@ impl Stored {
 }
 
 /// Returns the value as the store keeps it: as a slice of its command, or as a copy. A slice keeps
-/// the whole command in memory, so the value is copied unless it makes up nearly all of that.
+/// the whole command in memory, so the value is copied unless it is nearly the whole command.
 pub(crate) fn value_to_keep(value: Bytes, command_length: usize) -> Bytes {
     let overhead = command_length - value.len();
     if value.is_empty() {
@@ -136,7 +136,7 @@ impl fmt::Debug for Key {
 mod tests {
     use super::*;
 
-    /// Every additional word costs 8 MB for a million keys.
+    /// Guards the size of a map entry: every additional word costs 8 MB for a million keys.
     #[test]
     fn a_record_is_eleven_words_in_the_map() {
         assert_eq!(size_of::<Key>(), 24);

@@ -1,8 +1,8 @@
 //! The store as the state machine of a Raft node, shared with the threads that read it.
 //!
-//! One lock protects the store. It is only held for a moment: to apply a short command, or to read
-//! a key or some changes. To read many keys, or to apply a command that takes longer, clone the
-//! store under the lock and use the clone.
+//! One lock protects the store, and is held only briefly: to apply a short command, or to read a
+//! key or some changes. To read many keys, or to apply a command that takes longer, clone the store
+//! under the lock and use the clone (a "view").
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
@@ -20,12 +20,12 @@ use crate::upkeep::LeaderMemory;
 
 type Listener = Box<dyn Fn(Notice<'_>) + Send + Sync>;
 
-/// What the listener of a store is told.
+/// A notification for the listener registered with `SharedStore::on_change`.
 #[derive(Clone, Copy, Debug)]
 pub enum Notice<'a> {
     /// The store may have changed.
     Changed,
-    /// This store is about to forget older changes.
+    /// The history is about to be compacted. Holds the store as it is before the compaction.
     Compacting(&'a Store),
 }
 
@@ -36,12 +36,13 @@ pub struct SharedStore {
     store: Arc<RwLock<Store>>,
     /// Called after each command that may have changed the store.
     listener: Arc<OnceLock<Listener>>,
-    /// The view after the last [`LogCommand::Checkpoint`], until it is taken.
+    /// The log index of the last [`LogCommand::Checkpoint`] and the view of the store at that
+    /// index, for comparing replicas. Kept until `take_checkpoint` is called.
     checkpoint: Arc<Mutex<Option<(Index, Store)>>>,
-    /// What this node remembers while it leads.
+    /// State that only the leader keeps, such as the expiry times of leases. Not replicated.
     leader_memory: Arc<Mutex<LeaderMemory>>,
-    /// The snapshot that is being restored through this handle. Readers see the old store until it
-    /// is complete.
+    /// The snapshot that is being restored through this handle. Readers see the old store until the
+    /// restore is complete.
     restoring: Option<Box<SnapshotDecoder>>,
 }
 
@@ -62,7 +63,7 @@ impl SharedStore {
         self.read().ownership().cloned()
     }
 
-    /// The lease of a key; see [`Store::lease_of`].
+    /// The id and the TTL in milliseconds of a key's lease; see [`Store::lease_of`].
     pub fn lease_of(&self, key: &[u8]) -> Option<(u64, u64)> {
         self.read().lease_of(key)
     }
@@ -77,8 +78,9 @@ impl SharedStore {
         self.view().list(query)
     }
 
-    /// Says how long a lease still lives, and renews it first if `renew`. `None` if it does not
-    /// exist or is about to end. Only for the leader of this term; see [`crate::upkeep`].
+    /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
+    /// lease does not exist or is about to end. Only the leader of `term` may call this; see
+    /// [`crate::upkeep`].
     pub(crate) fn lease(&self, id: u64, now: Time, term: Term, renew: bool) -> Option<LeaseInfo> {
         let mut memory = self.leader_memory();
         memory.begin_term(term);
@@ -94,14 +96,14 @@ impl SharedStore {
         read(&self.read())
     }
 
-    /// Sets the function that is called after each change. It must be fast. Later calls of
-    /// `on_change` have no effect.
+    /// Sets the listener that is called after each change. The listener must be fast. Later calls
+    /// of `on_change` have no effect.
     pub fn on_change(&self, listener: impl Fn(Notice<'_>) + Send + Sync + 'static) {
         let _ = self.listener.set(Box::new(listener));
     }
 
-    /// Calls `visit` with the key of each change from an id on, at most `count` times. Returns the
-    /// id to continue with; see [`Store::changes`].
+    /// Calls `visit` with the key of each change, starting at `from`, at most `count` times.
+    /// Returns the id to continue with; see [`Store::changes`].
     pub fn visit_changes(
         &self,
         from: EventId,
@@ -111,15 +113,15 @@ impl SharedStore {
         self.read().visit_changes(from, count, visit)
     }
 
-    /// The revision to compact the history to, if it takes more than `bytes_max`. This drops at
-    /// most `count` changes, unless a single transaction has more.
+    /// The revision to compact the history to, if the history takes more than `bytes_max`. That
+    /// compaction drops at most `count` changes, unless a single transaction has more.
     pub fn compaction_due(&self, bytes_max: u64, count: usize) -> Option<u64> {
         let store = self.read();
         let excess = store.history.bytes().saturating_sub(bytes_max);
         if excess == 0 {
             return None;
         }
-        // Some room, so that this is not due again at once.
+        // Free a little extra, so that the next compaction is not due immediately.
         let bytes = excess + bytes_max / 16;
         let (first, last) = (store.oldest_revision(), store.revision());
         let revision = store.history.revision_after(bytes, count).unwrap_or(last);
@@ -134,15 +136,15 @@ impl SharedStore {
         self.read().clone()
     }
 
-    /// Takes the view of the store after the [`LogCommand::Checkpoint`] at this index. `None` if it
-    /// was not applied yet, or the view was taken or replaced.
+    /// Takes the view saved by the [`LogCommand::Checkpoint`] at this index. `None` if that command
+    /// has not been applied yet, or the view was already taken or replaced.
     pub fn take_checkpoint(&self, index: Index) -> Option<Store> {
         let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.take_if(|(at, _)| *at == index).map(|(_, store)| store)
     }
 
-    /// The index of the view that was not taken yet. While it exists, deleted values stay in
-    /// memory.
+    /// The log index of the checkpoint whose view has not been taken yet, if any. That view keeps
+    /// deleted values in memory.
     pub fn checkpoint(&self) -> Option<Index> {
         let checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.as_ref().map(|(index, _)| *index)
@@ -158,14 +160,14 @@ impl SharedStore {
         self.read().revision()
     }
 
-    /// Replaces the store by one with [higher revisions](Store::with_revisions_raised).
+    /// Replaces the store with a copy that has [higher revisions](Store::with_revisions_raised).
     pub fn raise_revisions(&mut self, by: u64) {
         let raised = self.view().with_revisions_raised(by);
         self.replace(raised);
     }
 
-    /// A panic while applying a command poisons the lock and stops the node. Until it has stopped,
-    /// readers still get the last state instead of panicking too.
+    /// Locks the store for reading. A panic while applying a command poisons the lock and stops the
+    /// node. Until the node has stopped, readers get the last state instead of panicking too.
     fn read(&self) -> RwLockReadGuard<'_, Store> {
         self.store.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -206,7 +208,8 @@ impl StateMachine for SharedStore {
         let command = match LogCommand::decode(command) {
             Ok(command) => command,
             Err(malformed) => {
-                // If it were skipped, this store would differ from those of nodes that can read it.
+                // Panic on a command of an unknown kind: skipping it would make this replica differ
+                // from the replicas that can decode it.
                 assert!(
                     LogCommand::is_known(command),
                     "another version of this program wrote entry {at}; start that version: {malformed}"
@@ -226,7 +229,8 @@ impl StateMachine for SharedStore {
             self.notify(Notice::Changed);
             return reply;
         }
-        // Readers use the old store until the command is applied. Only this handle changes it.
+        // Apply a slow command to a clone, while readers keep using the old store. No other handle
+        // changes the store, so replacing it afterwards loses nothing.
         let mut next = self.view();
         if matches!(command, LogCommand::Compact(_)) {
             self.notify(Notice::Compacting(&next));
@@ -275,7 +279,8 @@ mod tests {
         SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
     }
 
-    /// Only the first byte was checked, so such a write was lost without notice.
+    /// Regression: only the kind of the retry-key wrapper used to be checked, so a wrapped write in
+    /// an old format was silently skipped.
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
     fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {

@@ -2,9 +2,10 @@
 //! bytes, handed over in pieces.
 //!
 //! A piece ends when it is full, even in the middle of a value, so no piece is larger than
-//! [`PIECE_BYTES`]. Only the first one can take long to make, because it needs the encoding of all
-//! leases and answers. The code that stores or sends the pieces adds checksums. Reading checks
-//! lengths, revisions and key order, and refuses an invalid snapshot as a whole.
+//! [`PIECE_BYTES`]. Only the first piece can be slow to produce, because all leases and answers
+//! (saved for retried writes) are encoded for it. The code that stores or sends the pieces adds
+//! checksums. The decoder checks lengths, revisions and key order, and refuses an invalid snapshot
+//! as a whole.
 //!
 //! # Bytes
 //!
@@ -32,12 +33,12 @@
 //! | change | field |
 //! |---|---|
 //! | 8, 4 | its [`EventId`]: revision and number |
-//! | 8 | the lease after the change; the key can get another one without a change |
+//! | 8 | the lease after the change; stored because a key can switch leases without a change |
 //! | | the record of the key before the change; all its numbers are 0 if the key did not exist |
 //!
-//! The record after a change is not written: it is the one before the next change of the key, or
-//! the current one. So no value is written twice, and after a restore the history shares its values
-//! with the records as before.
+//! The record after a change is not written: it equals the "before" record of the key's next change
+//! or, if there is none, the key's current record. So no value is written twice, and after a
+//! restore the history again shares its values with the records.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -71,22 +72,22 @@ const HEADER_BYTES: usize = 41;
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
-/// Larger revisions, versions and numbers of leases are refused, so that incrementing one never
-/// overflows. No store reaches them.
+/// The largest revision, version or lease number that a snapshot may contain, so that incrementing
+/// these counters never overflows. No real store gets this far.
 pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 
-/// The size of the pieces that are written; reading accepts larger ones. Making a larger piece
-/// keeps a core busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces add more
-/// pauses between them.
+/// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. A larger
+/// value keeps a core busy for longer while clients wait (1 MiB takes 2 ms). A smaller value adds
+/// more pauses between pieces.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// The longest encoding of all leases and answers. Their own limits are far below: 256 MiB for
-/// leases, 64 MiB for answers, and one more answer with a value of up to 1 GiB.
+/// The maximum size of the encoded leases and answers. The store's limits keep them far smaller:
+/// 256 MiB for leases, and 64 MiB for answers plus one answer with a value of up to 1 GiB.
 const EXTRAS_BYTES_MAX: usize = 3 << 30;
 
 const EXTRAS_FORMAT: Configuration<LittleEndian, Varint> = bincode::config::standard();
 
-/// The parts of the store that are small compared with the records. They are encoded at once.
+/// The parts of the store that are small compared with the records, and so are encoded in one go.
 #[derive(Serialize, Deserialize)]
 struct Extras {
     leases: StoredLeases,
@@ -100,9 +101,10 @@ pub(crate) struct SnapshotEncoder {
     has_begun: bool,
     /// The key of the last record that has been encoded.
     last: Option<Key>,
-    /// The last change that has been encoded, once all records are.
+    /// The last change that has been encoded. Changes are encoded after all records.
     last_change: Option<EventId>,
-    /// What did not fit into the last piece: the end of the ownership and extras, or of a value.
+    /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
+    /// end of a value.
     rest: Bytes,
 }
 
@@ -160,8 +162,8 @@ impl SnapshotEncoder {
             }
             put_record_head(piece, key, Some(stored));
             last = Some(key);
-            // The value is not cloned first: each clone would write to a reference count that is
-            // probably not in the cache.
+            // Clone the value only if it does not fit: a clone writes to a reference count that is
+            // probably not in the CPU cache.
             let fits = put_prefix(piece, &stored.value);
             if fits < stored.value.len() {
                 self.rest = stored.value.slice(fits..);
@@ -221,11 +223,12 @@ fn extras_bytes(store: &Store) -> Vec<u8> {
 
 /// Returns the leases and answers, and the length of their encoding.
 ///
-/// The decoder allocates memory for a length before it looks for the bytes, up to a limit that must
-/// be a constant. Shorter encodings get lower limits, so that a wrong length does not exhaust the
-/// memory.
+/// bincode allocates memory for a length prefix before it checks that the bytes exist, up to a
+/// limit that must be a compile-time constant. Shorter inputs get lower limits, so that a corrupt
+/// length does not exhaust the memory.
 fn decode_extras(bytes: &[u8]) -> Result<(Extras, usize), DecodeError> {
-    /// The decoder counts 8 bytes for each number, which may take a single one.
+    /// bincode charges 8 bytes against the limit for each number, even one encoded in a single
+    /// byte.
     const fn limit(encoded: usize) -> usize {
         8 * encoded
     }
@@ -297,8 +300,8 @@ pub(crate) fn digest(store: &Store) -> u64 {
     hasher.finish()
 }
 
-/// Builds a store from the pieces of a snapshot, which may be cut anywhere. A field that is
-/// complete in one piece is read from there; only a field that was cut is collected in a buffer
+/// Builds a store from the pieces of a snapshot, which may be cut anywhere. A field that lies
+/// within one piece is read in place; only a field that spans pieces is collected in a buffer
 /// first.
 pub(crate) struct SnapshotDecoder {
     /// The store. Its map is complete when all records have been read.
@@ -312,7 +315,7 @@ pub(crate) struct SnapshotDecoder {
     changes: Vec<(EventId, Change)>,
     /// The number of changes that the header announced.
     change_count: u64,
-    /// What the keys had before the changes that have been read.
+    /// For each key in `changes`: its record before the oldest change read so far.
     before_changes: BTreeMap<Key, Option<Stored>>,
     /// The field that is expected next.
     next: Field,
@@ -326,16 +329,17 @@ enum Field {
     Ownership,
     Extras,
     RecordHead,
-    /// The record without its value, and the length of that value.
+    /// A key comes next. Holds the record so far (without its value) and the value's length.
     Key(Stored, usize),
     Value(Key, Stored),
     ChangeHead,
-    /// With the record before the change without its value, and the length of that value.
+    /// The key of a change comes next. Also holds the record before the change (without its value)
+    /// and the value's length.
     ChangeKey(ChangeHead, Stored, usize),
     ChangeValue(ChangeHead, Key, Stored),
-    /// Nothing: the snapshot is complete.
+    /// No field is expected: the snapshot is complete.
     End,
-    /// Nothing: a piece was refused, and with it the snapshot.
+    /// No field is expected: a piece was refused, so the whole snapshot is invalid.
     Refused,
 }
 
@@ -550,7 +554,8 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Adds the next older change. The record after it is known from the newer ones.
+    /// Adds the next older change. The record after this change is taken from the key's next newer
+    /// change, or else from the map.
     fn add_change(
         &mut self,
         ChangeHead { id, lease }: ChangeHead,
@@ -568,8 +573,8 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    /// Sets the next field and its length. No memory is allocated for it until its bytes arrive, so
-    /// a wrong length does no harm.
+    /// Sets the next field and its length. No memory is allocated for the field until its bytes
+    /// arrive, so a corrupt length does no harm.
     fn expect(&mut self, next: Field, length: usize) {
         self.next = next;
         self.field_length = length;

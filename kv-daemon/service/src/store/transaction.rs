@@ -12,8 +12,8 @@ use crate::key_range::KeyRange;
 use crate::request::{EventId, ListShape, Listed, OperationResult, Record, TransactionResult};
 use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
 
-/// How many keys the ranges of a transaction may have together. Deleting that many takes about a
-/// tenth of a second, in which a node sends no heartbeats.
+/// How many keys the ranges of one transaction may cover in total. Deleting that many takes about a
+/// tenth of a second, during which the node sends no heartbeats.
 pub const RANGE_KEYS_MAX: usize = 100_000;
 
 /// A transaction with more operations is executed on a clone of the store, so that readers do not
@@ -21,8 +21,8 @@ pub const RANGE_KEYS_MAX: usize = 100_000;
 const SHORT_OPERATIONS_MAX: usize = 1000;
 
 impl Command {
-    /// Whether it is executed in about a millisecond and cannot be refused, so that it needs no
-    /// clone of the store.
+    /// Whether the transaction runs in about a millisecond and cannot be refused halfway, so that
+    /// it needs no clone of the store.
     pub(super) fn is_short(&self) -> bool {
         let are_short = |operations: &[Operation]| {
             let mut reads = 0;
@@ -51,7 +51,7 @@ impl Command {
 }
 
 impl Store {
-    /// `length` is the length of the encoded command.
+    /// Executes a transaction. `length` is the length of the encoded command.
     pub(super) fn execute(&mut self, command: Command, length: usize) -> Reply {
         if let Err(refusal) = self.leases.check(&command.leases()) {
             return Reply::Refused(refusal);
@@ -82,7 +82,7 @@ impl Store {
         keys.take_while(|(key, _)| range.ends_after(key.as_bytes()))
     }
 
-    /// The caller sees to it that `lease` agrees with `self.leases`.
+    /// Writes a key. The caller must keep `self.leases` consistent with `lease`.
     fn put(&mut self, key: &[u8], value: Bytes, lease: u64, revision: u64) -> OperationResult {
         self.revision = revision;
         self.bytes += value.len() as u64;
@@ -110,7 +110,7 @@ impl Store {
 
     /// Returns the number of deleted keys: 0 or 1.
     pub(super) fn delete(&mut self, key: &[u8], revision: u64) -> u64 {
-        // Detach before the early return: a snapshot may give a lease to a key that does not exist.
+        // Detach before the early return: a damaged snapshot may attach a lease to a missing key.
         self.leases.detach(key);
         let Some(before) = self.map.remove(key) else { return 0 };
         self.revision = revision;
@@ -124,8 +124,8 @@ impl Store {
 /// A transaction while it is executed.
 struct Execution<'a> {
     store: &'a mut Store,
-    /// The store before the transaction, for compares. `None` for a short transaction, whose
-    /// compares all come before its first change.
+    /// The store as it was before the transaction; compares read this state. `None` for a short
+    /// transaction (see `is_short`), whose compares all come before its first change.
     before: Option<&'a Store>,
     /// The store's revision after the transaction if it changes something.
     revision: u64,
@@ -137,11 +137,11 @@ struct Execution<'a> {
     visits: Visits,
 }
 
-/// How many keys of ranges, and changes of the history, a transaction has visited.
+/// How many keys in ranges and changes in the history a transaction has visited so far.
 struct Visits(usize);
 
 impl Visits {
-    /// Counts these too, and checks that they are not too many.
+    /// Adds the items of `visited` to the count. Fails if the total exceeds `RANGE_KEYS_MAX`.
     fn count(&mut self, visited: impl Iterator) -> Result<(), Refusal> {
         self.0 += visited.take(RANGE_KEYS_MAX + 1 - self.0).count();
         if RANGE_KEYS_MAX < self.0 { Err(Refusal::TooManyKeys) } else { Ok(()) }
@@ -260,7 +260,7 @@ impl Execution<'_> {
         Ok(keys.all(|(_, stored)| test.holds(Some(stored))))
     }
 
-    /// Checks that a query does not take too long.
+    /// Adds the work of a query to `visits`, and refuses a query that would take too long.
     fn count_query(&mut self, query: &Query) -> Result<(), Refusal> {
         let current = self.revision - 1;
         if let Some(revision) = query.revision {
@@ -282,8 +282,8 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Checks that the results are not too large. The first one may have any size, like the answer
-    /// to a read.
+    /// Adds `length` to the size of the results, and fails if the total is too large. The first
+    /// result may have any size, like the answer to a plain read.
     fn count_bytes(&mut self, length: usize) -> Result<(), Refusal> {
         if self.result_bytes != 0 && LIST_BYTES_MAX < self.result_bytes + length {
             return Err(Refusal::ResultsTooLarge);
@@ -294,7 +294,7 @@ impl Execution<'_> {
 }
 
 impl Test {
-    /// Whether the test holds for this record; `None` if the key does not exist.
+    /// Whether the test holds for this record. `stored` is `None` if the key does not exist.
     fn holds(&self, stored: Option<&Stored>) -> bool {
         let modified = stored.map(|stored| stored.mod_revision);
         match self {

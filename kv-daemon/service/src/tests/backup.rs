@@ -1,4 +1,4 @@
-//! Backups: everything comes back, and every damage is noticed.
+//! Tests of backups: a restore returns all data, and any corruption is detected.
 
 use super::*;
 use crate::backup::{BackupEncoder, BackupInfo, restore, verify};
@@ -23,7 +23,7 @@ fn a_backup_has_the_whole_store() {
     assert_eq!(restored.view(), store.without_history());
     assert_eq!((info.revision, info.keys, info.last().index), (3001, 3000, Index(9)));
     assert_eq!(verify(&file[..]), Ok(info));
-    assert_eq!(file.len() % 512, 32, "etcdctl keeps no other file");
+    assert_eq!(file.len() % 512, 32, "etcdctl requires a length of 32 modulo 512");
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn every_flipped_bit_and_every_missing_end_is_noticed() {
         for bit in 0..8 {
             let mut damaged = file.clone();
             damaged[at] ^= 1 << bit;
-            let error = verify(&damaged[..]).expect_err("damage");
+            let error = verify(&damaged[..]).expect_err("a bit is flipped");
             assert!(error.position <= at as u64, "{at}: {error}");
         }
-        verify(&file[..at]).expect_err("its end is missing");
+        verify(&file[..at]).expect_err("the file is truncated");
     }
     let error = verify(&[&file[..], b"x"].concat()[..]).unwrap_err();
     assert_eq!(error.position, file.len() as u64);

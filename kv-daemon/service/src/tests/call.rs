@@ -1,5 +1,6 @@
-//! Each test gives a call a sequence of inputs and checks the steps it returns. Times are in
-//! milliseconds. Unless a test says otherwise, the deadline is at 5000. This node is n1.
+//! Tests of `Call`, the state machine that serves one client request. Each test gives a call a
+//! sequence of inputs and checks the steps it returns. Times are in milliseconds. Unless a test
+//! says otherwise, the deadline is at 5000. This node is n1.
 
 use std::time::Duration;
 
@@ -129,7 +130,8 @@ fn a_leader_proposes_and_answers_with_what_was_applied() {
     check(&request, malformed, Err(failure));
 
     let reply = succeeded(4, vec![OperationResult::Deleted { deleted: 1 }]);
-    // The answer that was kept for another write with the same retry key.
+    // A delete's reply to a put can only be the saved answer of another write with the same retry
+    // key.
     let failure = Failure { reason: Reason::RetryKeyReused, outcome: Some(Outcome::NotApplied) };
     check(&request, reply.clone(), Err(failure));
     let answer = Ok(Answer::Deleted { deleted: 1, revision: 4 });
@@ -161,7 +163,8 @@ fn each_result_of_a_proposal_has_its_true_outcome() {
     }
 }
 
-/// The outcome that the leader reports is passed on. If there is none, it is `Unknown`.
+/// The outcome that the leader reports is passed on. If the leader reports none, the outcome is
+/// `Unknown`.
 #[test]
 fn each_result_of_a_forwarded_write_has_its_true_outcome() {
     use Outcome::{NotApplied, Unknown};
@@ -188,7 +191,7 @@ fn each_result_of_a_forwarded_write_has_its_true_outcome() {
     let mut run = Run(call(put("k", "v")));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
     run.step(9, Some(OTHER), done, Step::Answer(Ok(put_answer())));
-    // The leader did not answer in time. Nothing shows that it was lost.
+    // The leader did not answer before the deadline, so the reason is `Deadline`, not `LeaderLost`.
     let mut run = Run(call(put("k", "v")));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
     let no_answer = Input::Forwarded(Forwarded::Broken);
@@ -253,8 +256,8 @@ fn a_new_leader_ends_the_wait() {
     let mut run = Run(call(request.clone()));
     run.step(0, None, Input::Begin, wait_until(2000));
     run.step(50, Some(OTHER), Input::Waited, forward(OTHER));
-    // Nothing was sent, so the write may go to another node. The view may be outdated, so the call
-    // looks again soon.
+    // Nothing was sent, so the write may go to another node. The known leader may be outdated, so
+    // the call checks again soon.
     run.step(60, Some(OTHER), Input::Forwarded(Forwarded::NothingSent), wait_until(80));
     run.step(80, Some(ME), Input::Waited, propose(&request));
     run.step(85, Some(ME), applied(put_reply()), Step::Answer(Ok(put_answer())));
@@ -333,8 +336,8 @@ fn a_request_is_forwarded_three_times_at_most() {
     run.step(1, Some(ME), not_leader(Some(THIRD)), end);
 }
 
-/// If another node refused the request without applying it, the first node retries. Nodes further
-/// on the way only report the refusal.
+/// If another node refused the request without applying it, the node that the client contacted
+/// retries. Intermediate nodes only pass the refusal back.
 #[test]
 fn only_the_first_node_retries_after_another_node_refused() {
     let reasons = [Reason::TooManyHops, Reason::ShuttingDown, Reason::Forming, Reason::Restoring];
@@ -411,7 +414,7 @@ fn a_node_refuses_what_its_phase_does_not_allow() {
         (put("k", "v"), Phase::Stopping, failed(Reason::ShuttingDown, NotApplied)),
         (put("k", "v"), Phase::Restoring, propose(&put("k", "v"))),
         (get(ReadLevel::Linearizable), Phase::Stopping, read_failed(Reason::ShuttingDown)),
-        // The barrier is passed only after the state is restored.
+        // The read barrier (the wait for the read index) ends only after the state is restored.
         (get(ReadLevel::Linearizable), Phase::Restoring, Step::Barrier),
         (stale(None), Phase::Restoring, read_failed(Reason::Restoring)),
         (stale(None), Phase::Serving, Step::Read),
@@ -467,7 +470,7 @@ fn a_read_is_answered_from_the_store_of_this_node() {
     assert_eq!(call(list).read(ms(0), &store), Some(Ok(Answer::Listed(store.list(&query)))));
 }
 
-/// The possible results of a step, each with whether the write may then have been applied.
+/// The possible results of a step, each with a flag: may the write have been applied?
 fn results_of(step: &Step) -> Vec<(Input, bool)> {
     let shutting_down = |outcome| answered(Reason::ShuttingDown, outcome);
     match step {
@@ -502,7 +505,7 @@ fn results_of(step: &Step) -> Vec<(Input, bool)> {
 
 proptest! {
     /// For any sequence of results: a write is sent again only if it was certainly not applied, its
-    /// outcome is `NotApplied` exactly if that is certain, and the call ends by its deadline.
+    /// outcome is `NotApplied` in exactly that case, and the call ends by its deadline.
     #[test]
     fn a_write_reports_its_true_outcome_after_any_results(
         hops in 0..5u8,
@@ -533,7 +536,7 @@ proptest! {
             }
             let ends = results_of(&step);
             (input, may_be_applied) = ends[which.index(ends.len())].clone();
-            // The driver reports the deadline, so no other result arrives after it.
+            // The code that drives a call reports the deadline, so no other result arrives later.
             now += later;
             if 5000 <= now {
                 (input, may_be_applied) = (Input::DeadlinePassed, !matches!(step, Step::WaitForLeader { .. }));
@@ -543,7 +546,7 @@ proptest! {
     }
 }
 
-/// A transaction that only reads needs no entry. Its results come from the store of this node.
+/// A read-only transaction needs no log entry. Its results come from the store of this node.
 #[test]
 fn a_transaction_that_only_reads_is_served_like_a_read() {
     let get = |key| Operation::Get(bytes(key));
@@ -567,12 +570,13 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
     run.step(0, Some(ME), Input::Begin, Step::Propose(command.clone()));
     let refused = applied(Reply::Refused(Refusal::TooManyKeys));
     let Step::Answer(Err(failure)) = run.0.step(ms(5), &led_by(Some(ME)), refused) else {
-        panic!("it was refused")
+        panic!("expected a failure, because the store refused the transaction")
     };
     assert_eq!(failure.outcome, Some(Outcome::NotApplied));
 }
 
-/// The receiver of a forwarded transaction checks it again: the sender may have another version.
+/// The receiver of a forwarded transaction validates it again, because the sender may run another
+/// version of the program.
 #[test]
 fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let put = |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
@@ -595,8 +599,9 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     assert_eq!(call.step(ms(0), &led_by(Some(ME)), Input::Begin), too_large);
 }
 
-/// Only the leader knows how long a lease lives. It must have led since before the barrier, because
-/// another leader may have proposed the end of the lease.
+/// Only the leader knows a lease's remaining time. To renew a lease, a node must be the leader in
+/// the same term before and after the read barrier, because a leader in between may have proposed
+/// to end the lease.
 #[test]
 fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
     let renew =

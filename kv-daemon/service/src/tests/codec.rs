@@ -63,8 +63,8 @@ fn encoding_and_decoding_do_not_copy_a_value() {
     assert_eq!(value.as_ptr(), wire[wire.len() - 5..].as_ptr());
 }
 
-/// The decoder refuses what the HTTP server refuses, and everything that is not exactly one
-/// message.
+/// The decoder refuses the requests that the HTTP server refuses, and any input that is not exactly
+/// one message.
 #[test]
 fn invalid_requests_are_refused() {
     let valid = encode_request(&delete("k")).to_bytes();

@@ -102,11 +102,12 @@ fn an_invalid_command_is_refused_with_its_position_and_changes_nothing() {
 fn every_truncated_command_is_refused() {
     let whole = encoded(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![1, 2]))));
     for len in 0..whole.len() {
-        assert!(Command::decode(&whole.slice(..len)).is_err(), "{len} bytes are enough");
+        assert!(Command::decode(&whole.slice(..len)).is_err(), "{len} bytes were accepted");
     }
 }
 
-/// A command with more bytes was decoded as a checkpoint, although no node writes one.
+/// Regression: a checkpoint command with trailing bytes used to be accepted, although no node
+/// writes such a command.
 #[test]
 fn a_checkpoint_has_one_byte() {
     let checkpoint = LogCommand::encode_checkpoint();

@@ -1,4 +1,4 @@
-//! Tests of folders: lists of keys that are cut at a separator.
+//! Tests of folders: lists in which keys are cut off after a separator, like a directory listing.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ fn keys_below_a_separator_are_one_item() {
 }
 
 proptest! {
-    /// All pages together are the cut keys, in both orders and with any page size.
+    /// Together, the pages contain each key, cut off after the first separator that follows the
+    /// prefix. This holds in both orders and with any page size.
     #[test]
     fn pages_of_a_folder_are_complete(
         keys in prop::collection::btree_set("[a/\u{7f}]{1,5}", 0..30),

@@ -25,7 +25,7 @@ fn id(revision: u64, number: u32) -> EventId {
     EventId { revision, number }
 }
 
-/// All changes from this id on, read in steps of `visited` changes.
+/// All changes starting at `from`, read in batches of `visited` changes.
 fn read_all(store: &Store, mut from: EventId, visited: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while from.revision <= store.revision() {
@@ -67,7 +67,7 @@ fn a_compacted_history_refuses_what_it_has_forgotten() {
     assert_eq!(store.get_at(b"a", 4), Err(Compacted { oldest: 5 }));
     assert_eq!(store.get_at(b"a", 5).unwrap().unwrap().value, "4");
     compact(&mut store, 2);
-    assert_eq!(store.oldest_revision(), 5, "what is forgotten stays so");
+    assert_eq!(store.oldest_revision(), 5, "compaction never goes back");
     compact(&mut store, 100);
     assert_eq!((store.oldest_revision(), changes(&store, id(10, 0)).unwrap().0.len()), (10, 1));
     let raised = store.with_revisions_raised(100);
@@ -122,7 +122,7 @@ fn the_leader_compacts_a_history_that_is_too_large() {
         }
         due.iter().for_each(|command| drop(apply(&mut store, command)));
         steps += 1;
-        assert!(steps < 9, "it has to end");
+        assert!(steps < 9, "compaction must finish in a few steps");
     }
     assert_eq!(store.view().oldest_revision(), 5);
     assert!(due(&store, 1).is_empty(), "the last change is kept");

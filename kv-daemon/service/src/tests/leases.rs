@@ -32,7 +32,7 @@ impl Node {
         self.apply(1, &LeaseCommand::Grant { id, ttl_ms, key: Bytes::new() }.encode())
     }
 
-    /// Writes a key and lets it expire.
+    /// Writes a key and sets its expiry.
     fn put(&mut self, key: &str, expiry: Expiry) -> Reply {
         let (key, value) = (bytes(key), bytes("v"));
         let put = Operation::Put { key: key.clone(), value };
@@ -74,7 +74,8 @@ fn the_end_of_a_lease_deletes_its_keys_in_one_step() {
     assert_eq!((node.keys().as_str(), node.apply(1, &revoke)), ("c", Reply::NoLease { id: 7 }));
 }
 
-/// Deleting more keys in one step would keep a node from sending heartbeats.
+/// Both are limited to 100,000 keys, because deleting more in one step would keep a node from
+/// sending heartbeats.
 #[test]
 fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
     let mut node = Node::default();
@@ -109,24 +110,25 @@ fn a_leader_ends_what_was_not_renewed_in_its_full_time() {
     node.grant(7, 3000);
     node.put("a", Expiry::WithLease { id: 7 });
     node.put("b", AFTER_A_SECOND);
-    assert!(node.due(10_000, 1).is_empty(), "its leader begins to count now");
+    assert!(node.due(10_000, 1).is_empty(), "the leader starts its timers now");
     assert!(node.due(10_999, 1).is_empty());
     let ends = node.due(11_000, 1);
     assert_eq!(ends.len(), 1);
-    assert!(node.due(11_100, 1).is_empty(), "it was proposed already");
+    assert!(node.due(11_100, 1).is_empty(), "the end was already proposed");
     node.apply(1, &ends[0]);
     assert_eq!(node.keys(), "a");
 
-    let info = node.store.lease(7, ms(12_500), Term(1), true).expect("it is alive");
+    let info = node.store.lease(7, ms(12_500), Term(1), true).expect("lease 7 is alive");
     assert_eq!((info.left_ms, info.keys), (Some(3000), vec![bytes("a")]));
     assert_eq!(node.store.lease(7, ms(13_500), Term(1), false).unwrap().left_ms, Some(2000));
     assert!(node.due(15_499, 1).is_empty());
     assert_eq!(node.due(15_500, 1).len(), 1);
     assert_eq!(node.store.lease(7, ms(15_500), Term(1), true), None, "its end may be in the log");
-    assert_eq!(node.due(20_500, 1).len(), 1, "the proposal has failed");
+    assert_eq!(node.due(20_500, 1).len(), 1, "a lost proposal is repeated");
 }
 
-/// A later leader gives everything its full time again, also if it is the same node.
+/// A command that ends a lease is ignored in a later term. The leader of that term restarts every
+/// TTL, even if it is the same node.
 #[test]
 fn an_end_counts_only_in_the_term_in_which_it_was_due() {
     let mut node = Node::default();
@@ -143,8 +145,8 @@ fn an_end_counts_only_in_the_term_in_which_it_was_due() {
 }
 
 proptest! {
-    /// However keys and leases change, the leases know exactly the keys that belong to them, and a
-    /// snapshot keeps all of it.
+    /// After any changes to keys and leases, each lease lists exactly its own keys, and a snapshot
+    /// preserves this state.
     #[test]
     fn leases_and_keys_stay_consistent(
         steps in prop::collection::vec((0..7u8, 0..4u8, 1..4u64), 1..60),
@@ -176,7 +178,7 @@ proptest! {
         restore(&mut restored, &pieces(node.store.snapshot())).unwrap();
         prop_assert!(restored.view() == view);
 
-        // When everything has ended, only the keys without a lease are left.
+        // After all leases have ended, only the keys without a lease are left.
         let lasting: String = view
             .list(&ListQuery { limit: 100, ..ListQuery::default() })
             .items
@@ -202,29 +204,28 @@ fn lease_commands_survive_encoding() {
         let encoded = command.encode();
         assert_eq!(LogCommand::decode(&encoded), Ok(LogCommand::Lease(command)));
         for end in 1..encoded.len() {
-            LogCommand::decode(&encoded.slice(..end)).expect_err("a part");
+            LogCommand::decode(&encoded.slice(..end)).expect_err("the command is truncated");
         }
     }
     assert_eq!(Time(0), ms(0));
 }
 
-/// The snapshot of a store in which the keys `a` and `b` expire, with another name and number for
-/// the lease of `b`.
+/// The snapshot of a store in which the keys `a` and `b` have a TTL. In the lease entry of `b`, the
+/// key is overwritten with `key` and the lease number with `number`.
 fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
     let mut node = Node::default();
     node.put("a", AFTER_A_SECOND);
     node.put("b", AFTER_A_SECOND);
     let mut snapshot = pieces(node.store.snapshot()).concat();
-    // The header has 41 bytes and ends with the length of the leases and answers. There are no
-    // answers, which takes a byte. Before it are the name of the last key and the number of its
-    // lease.
+    // The header has 41 bytes and ends with the length of the leases and answers. That section ends
+    // with the last key, the number of its lease, and one byte for the empty list of answers.
     let end = 41 + usize::from(snapshot[37]);
     assert_eq!(snapshot[end - 3..end], [b'b', 2, 0]);
     snapshot[end - 3..end - 1].copy_from_slice(&[key, number]);
     snapshot.into()
 }
 
-/// The store was accepted, and panicked when it was changed.
+/// Regression: such a snapshot used to be accepted, and a later change made the store panic.
 #[test]
 fn a_snapshot_with_invalid_leases_does_no_harm() {
     let mut node = Node::default();
@@ -247,8 +248,8 @@ fn a_time_to_live_can_be_ten_years() {
     assert_eq!(ten_years, u128::from(*TTL_MS.end()));
 }
 
-/// A client that does not know yet that its lease has ended must not renew or end that of another
-/// one.
+/// Lease ids are not reused, because a client that has not noticed the end of its lease could
+/// otherwise renew or revoke another client's lease.
 #[test]
 fn the_store_never_chooses_an_id_twice() {
     let mut store = Store::default();

@@ -16,7 +16,7 @@ pub(crate) struct Model {
     pub revision: u64,
     /// The ids of all leases that clients have granted.
     pub leases: BTreeSet<u64>,
-    /// The lease of each key that has one; 0 for one of its own.
+    /// The lease id of each key that has a lease; 0 if the key has its own TTL.
     pub lease_of: BTreeMap<Bytes, u64>,
 }
 
@@ -83,7 +83,7 @@ impl Model {
                     OperationResult::Expires { found }
                 }
                 Operation::Query(_) | Operation::Rewrite { .. } => {
-                    unreachable!("they have tests of their own in `query`")
+                    unreachable!("queries and rewrites are tested in `query.rs`")
                 }
                 Operation::Transaction(inner) => {
                     let mut inside = Vec::new();
@@ -127,7 +127,7 @@ impl Model {
         let keys = self.keys_in(&compare.keys);
         let lease = |key: &Bytes| self.lease_of.get(key).copied().unwrap_or(0);
         let records = keys.iter().map(|key| (self.records.get(key), lease(key)));
-        // Without keys, the test is about a key that does not exist.
+        // If no key matches, the test is evaluated once, as for a missing key.
         let records: Vec<_> = if keys.is_empty() { vec![(None, 0)] } else { records.collect() };
         records.into_iter().all(|(record, lease)| match &compare.test {
             Test::Number(field, relation, wanted) => {

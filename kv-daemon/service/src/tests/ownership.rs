@@ -1,5 +1,5 @@
-//! Tests with several clusters: sharding commands, the store, and calls. This node is n1 of cluster
-//! `a`, and there are 16 slots.
+//! Tests with several clusters: sharding commands, the store, and calls (a `Call` serves one client
+//! request). This node is n1 of cluster `a`, and there are 16 slots (groups of keys).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ fn commands_have_these_bytes() {
         assert_eq!(ShardCommand::decode(&command).unwrap().encode(), command);
         for cut in 0..command.len() {
             if command[0] == 3 || cut < 3 {
-                ShardCommand::decode(&command.slice(..cut)).expect_err("cut");
+                ShardCommand::decode(&command.slice(..cut)).expect_err("the command is truncated");
             }
         }
     }
@@ -229,7 +229,7 @@ fn a_snapshot_contains_the_ownership() {
     );
 }
 
-/// The shard map is so large that it does not fit into one piece.
+/// The shard map is so large that it does not fit into one piece (chunk) of a snapshot.
 #[test]
 fn a_large_map_is_restored_from_several_pieces() {
     let member = |n: usize| {
@@ -330,7 +330,7 @@ fn a_request_for_another_cluster_is_forwarded_or_redirected() {
     assert_eq!(step, Step::Barrier, "a list reads only this cluster");
 }
 
-/// The client gets the answer of the other cluster, and `unknown` if there is none.
+/// The client gets the answer of the other cluster, or the outcome `Unknown` if no answer arrives.
 #[test]
 fn a_forwarded_write_reports_its_true_outcome() {
     let map = map_of(&["a", "b"]);
@@ -356,7 +356,7 @@ fn a_forwarded_write_reports_its_true_outcome() {
     let busy = Failure { reason: Reason::Busy, outcome: Some(Outcome::NotApplied) };
     assert_eq!(result_of(&write, Forwarded::Answered(Err(busy.clone()))), Step::Answer(Err(busy)));
 
-    // If nothing was sent, or if the request is a read, it is sent again for a limited time.
+    // If nothing was sent, or if the request is a read, the call retries for a limited time.
     for (request, result) in [
         (&write, Forwarded::NothingSent),
         (&get(&theirs), Forwarded::NothingSent),
@@ -374,8 +374,8 @@ fn a_forwarded_write_reports_its_true_outcome() {
     }
 }
 
-/// If the shard map of the call was older than that of the store, the store refuses the request,
-/// and the call forwards it.
+/// If the call used an older shard map than the store has, the store refuses the request, and the
+/// call then forwards the request to the new owner.
 #[test]
 fn a_request_that_the_store_refuses_is_forwarded() {
     let first = map_of(&["a", "b"]);
@@ -405,8 +405,8 @@ fn a_key_that_is_taken_over_is_served_by_its_previous_owner_if_known() {
         Ownership::install(Some(&ownership_of(&first)), &id("a"), second.clone(), |_| 0);
     let ownership = ownership.unwrap().unwrap();
     let key = key_of(&first, "b", 0);
-    // The request is forwarded even for a client that keeps its own shard map: redirecting it would
-    // send it back here.
+    // The request is forwarded even for a client that keeps its own shard map: if redirected, the
+    // client would only come back to this cluster.
     let step = call(&put(&key, "v"), 0, Some(2)).step(ms(0), &view(&ownership), Input::Begin);
     let urls = vec!["http://b:1".to_owned()];
     assert_eq!(step, Step::ForwardToCluster { cluster: id("b"), urls, hops: 1 });
@@ -420,8 +420,8 @@ fn a_key_that_is_taken_over_is_served_by_its_previous_owner_if_known() {
     assert_eq!(step, failed(Reason::Importing, Some(Outcome::NotApplied)));
 }
 
-/// A request that waits for another cluster says so at its end, whatever ended the wait. It does
-/// not matter whether this cluster has a leader.
+/// A request that times out while waiting for another cluster fails with `Importing` or
+/// `Unreachable`, whether or not this cluster has a leader.
 #[test]
 fn a_request_that_waits_for_another_cluster_names_the_reason_at_its_deadline() {
     let first = map_of(&["a", "b"]);
@@ -486,7 +486,8 @@ fn readers_share_one_copy_of_the_map() {
     assert!(Arc::ptr_eq(&one, &other));
 }
 
-/// A node that does not know the map yet may propose it. Found by the simulation.
+/// The store itself must refuse a lease command for another cluster's key, because a node that does
+/// not know the shard map yet may propose one. Found by the simulation.
 #[test]
 fn a_lease_is_granted_only_by_the_cluster_of_its_key() {
     let map = map_of(&["a", "b"]);

@@ -1,5 +1,5 @@
-//! Queries, rewrites, and what else the API of etcd needs of the store. The test `etcd_comparison`
-//! of the server compares random ones with etcd.
+//! Tests of queries, rewrites, and the other store features that etcd's API needs. The server's
+//! test `etcd_comparison` compares the results of random requests with those of etcd.
 
 use bytes::Bytes;
 use raft_core::state_machine::SnapshotSource;

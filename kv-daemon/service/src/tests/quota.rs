@@ -1,4 +1,4 @@
-//! Which writes a full store refuses.
+//! Tests of the quota: which writes a full store refuses.
 
 use super::*;
 use crate::quota::needs_room;

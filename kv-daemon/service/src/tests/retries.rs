@@ -1,4 +1,5 @@
-//! Tests of retry keys: a write that is repeated is carried out once, and has the same answer.
+//! Tests of retry keys (idempotency keys): a repeated write is executed once, and gets the same
+//! answer each time.
 
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ fn a_repeated_write_is_carried_out_once() {
     let other = encoded(&once(put("a", "2"), "x"));
     assert_eq!(apply(&mut store, 4, &other), Reply::RetryKeyReused);
 
-    // Also after a restart from a snapshot.
+    // The saved answer survives a restart from a snapshot.
     let mut restored = SharedStore::new();
     restore(&mut restored, &pieces(store.snapshot())).unwrap();
     assert!(restored.view() == store.view());
@@ -109,13 +110,14 @@ fn a_retry_key_has_1_to_128_bytes() {
         let command = encode_with_retry_key(&retry_key, &encoded(&delete("a")), KeepValues::Yes);
         assert_eq!(LogCommand::decode(&command).is_ok(), is_valid);
     }
-    // A command with a retry key inside another one could exhaust the stack.
+    // Nested retry keys are refused, because decoding deep nesting could overflow the stack.
     let once = |command: &Bytes| encode_with_retry_key(&bytes("x"), command, KeepValues::Yes);
     let nested = once(&once(&encoded(&delete("a"))));
     LogCommand::decode(&nested).expect_err("nested");
 }
 
-/// Otherwise a few failed conditions on large values would fill the memory for answers.
+/// The saved answer to a write whose condition failed omits the current value. Otherwise a few such
+/// writes to large values would fill the memory for saved answers.
 #[test]
 fn a_failed_condition_keeps_no_value() {
     let mut store = SharedStore::new();

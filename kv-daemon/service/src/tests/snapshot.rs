@@ -66,7 +66,8 @@ fn an_empty_store_can_be_restored() {
     assert_eq!((other.view().key_count(), other.revision(), other.view().bytes()), (0, 1, 0));
 }
 
-/// Values of about the size of a piece or more are split, and no piece is too large.
+/// Values about as large as a piece (a chunk of the snapshot), or larger, are split, and no piece
+/// is too large.
 #[test]
 fn large_values_are_split_into_pieces_and_joined_again() {
     let sizes = [
@@ -217,7 +218,7 @@ fn restored_values_own_exactly_their_bytes() {
         restore(&mut store, &pieces).unwrap();
         let value = store.get(b"k").unwrap().0.unwrap().value;
         drop(store);
-        let owned = value.try_into_mut().expect("nobody else holds it");
+        let owned = value.try_into_mut().expect("the buffer is not shared");
         assert_eq!((owned.len(), owned.capacity()), (size, size));
     }
     let piece = pieces(store_of(&[put("a", "xy"), put("b", "z")]).snapshot()).remove(0);
@@ -227,8 +228,8 @@ fn restored_values_own_exactly_their_bytes() {
 }
 
 proptest! {
-    /// A snapshot and the log after it give the same store as the whole log, wherever the snapshot
-    /// was taken and its bytes were cut.
+    /// A snapshot and the log after it give the same store as the whole log, no matter when the
+    /// snapshot was taken or where it was cut into pieces.
     #[test]
     fn a_snapshot_and_the_rest_of_the_log_equal_the_whole_log(
         commands in prop::collection::vec(any_command(), 0..30),

@@ -160,8 +160,9 @@ fn a_compare_of_a_missing_key_or_an_empty_range() {
     }
 }
 
-/// The results of an inner transaction follow its own entry. It has the revision of the whole, and
-/// its compares see the store as it was before the whole.
+/// The results of a nested transaction follow its `OperationResult::Transaction` entry. A nested
+/// transaction shares the revision of the outer one, and its compares see the store as it was
+/// before the outer transaction began.
 #[test]
 fn a_transaction_inside_another_has_compares_of_its_own() {
     let mut store = store_of(&[put("a", "1")]);
@@ -230,8 +231,8 @@ fn the_rules_for_transactions_are_checked() {
     check(&then(vec![Operation::List(Box::new(list))])).expect_err("a page without items");
 }
 
-/// A key with a hash tag decides where a transaction is served. A range counts only if all its keys
-/// have the same tag.
+/// The routing keys decide which cluster serves a transaction. A range has a routing key only if
+/// all its keys share a hash tag (the `{t}` in `{t}/x`).
 #[test]
 fn the_routing_keys_of_a_transaction() {
     let command = Command {
@@ -262,12 +263,12 @@ fn a_clone_is_a_view_that_does_not_change() {
 }
 
 /// A deleted or replaced value is freed as soon as the history has forgotten it. Nothing in the map
-/// may keep its command in memory, not even a key that was copied into an inner node.
+/// may keep the command that wrote the value in memory, not even a key copied into an inner node.
 #[test]
 fn no_key_keeps_an_old_value_in_memory() {
     let mut store = Store::default();
-    // Copied into buffers that can tell whether they are shared; short ones of `raft_core::buffer`
-    // cannot.
+    // Copy the commands into plain buffers, because `is_unique` does not work on the short buffers
+    // of `raft_core::buffer`.
     let commands: Vec<Bytes> = (0..500)
         .map(|n| encoded(&put(&format!("a key that is not inline {n:03}"), "v")))
         .map(|command| Bytes::from(command.to_vec()))
@@ -387,7 +388,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let flat = (compares, operations.clone(), operations)
         .prop_map(|(compares, then, otherwise)| Command { compares, then, otherwise })
         .boxed();
-    // One in four has another one inside.
+    // One transaction in four contains a nested transaction.
     (flat.clone(), prop::option::weighted(0.25, flat)).prop_map(|(mut outer, inner)| {
         outer.then.extend(inner.map(|inner| Operation::Transaction(Box::new(inner))));
         outer

@@ -1,5 +1,6 @@
-//! The two streams that a peer opens to this node, control and log. They carry the peer's requests,
-//! and this node's answers. `endpoints.rs` checks the HTTP requests by which they are opened.
+//! The two streams that a peer opens to this node: control (votes, heartbeats, read indexes) and
+//! log (appends). They carry the peer's requests and this node's answers. `endpoints.rs` checks the
+//! HTTP requests that open them.
 //!
 //! The end of a stream is the first sign that the process of the peer has ended.
 
@@ -28,11 +29,13 @@ use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Upgrade
 /// Bytes of answers that may be queued for a peer that does not read them.
 const ANSWERS_BYTES_MAX: u64 = 1 << 20;
 
-/// When a sync takes longer than this, the tokio worker reads appends in the meantime.
+/// When a sync blocks the log thread for longer than this, the `bulk` runtime takes over reading
+/// appends.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 impl Shared {
-    /// Accepts a stream of this peer. It is served once the returned response has been sent.
+    /// Accepts a stream from `sender`. The stream is served once the returned response has been
+    /// sent.
     pub(super) fn accept_stream(
         self: &Arc<Self>,
         kind: StreamKind,
@@ -67,8 +70,8 @@ impl Shared {
         stream: UpgradedStream,
     ) {
         if stream.is_closed() {
-            // The peer has given up on this stream, and may have opened another one, which must not
-            // be replaced by this one.
+            // The peer has given up on this stream and may have opened a newer one. Serving this
+            // stream would replace the newer one.
             return;
         }
         let second_handle = stream.second_handle();
@@ -112,8 +115,8 @@ impl Shared {
         }
     }
 
-    /// Delivers control messages, which never wait for the disk. Since a leader sends them many
-    /// times a second, this is also where a slow sync of its appends is noticed.
+    /// Delivers control messages, which never wait for the disk. A leader sends them many times a
+    /// second, so this function also checks whether the log thread is stuck in a slow sync.
     fn deliver_control(self: &Arc<Self>, peer: &Peer, requests: Vec<Message>) {
         self.deliver(requests);
         let log_stream = lock(&peer.log_stream).upgrade();
@@ -122,8 +125,8 @@ impl Shared {
         }
     }
 
-    /// Reads appends until the stream ends. After each read, the log thread is blocked until they
-    /// are synced.
+    /// Reads appends until the stream ends, and returns why it ended. After each read, the log
+    /// thread is blocked until the appends are synced.
     async fn read_appends(&self, peer: &Peer, stream: LogStream) -> String {
         let stream = Arc::new(stream);
         *lock(&peer.log_stream) = Arc::downgrade(&stream);
@@ -140,8 +143,8 @@ impl Shared {
         }
     }
 
-    /// Reads appends on the tokio worker while the log thread is blocked in a slow sync. They are
-    /// delivered without waiting for the disk.
+    /// Reads appends on the `bulk` runtime while the log thread is blocked in a slow sync. These
+    /// appends are delivered without waiting for the disk.
     async fn read_during_sync(self: Arc<Self>, stream: Arc<LogStream>) {
         let sync_finished = stream.sync_finished.notified();
         tokio::pin!(sync_finished);
@@ -174,8 +177,8 @@ impl Shared {
 /// A log stream that a peer has opened. The log thread reads it, except during a slow sync.
 pub(super) struct LogStream {
     reader: Mutex<MessageReader>,
-    /// A second handle to the connection, for reading on another runtime; `None` if the reader
-    /// itself can be used there.
+    /// A second handle to the connection, for reading on another runtime. `None` with TLS, where
+    /// `reader` works on any runtime.
     socket: Option<std::net::TcpStream>,
     /// When the log thread delivered appends and began to wait for their sync, in nanoseconds of
     /// [`Shared::now`]. 0 while it does not wait.

@@ -14,17 +14,18 @@ use kv_client::tls::ClientTls;
 pub struct PeersConfig {
     /// This node.
     pub node_id: NodeId,
-    /// The cluster it belongs to.
+    /// The cluster that this node belongs to.
     pub cluster: ClusterId,
-    /// How long to wait for a peer's answer. Streams opened by this node wait 5/4 of this for the
-    /// answer to a heartbeat, and then count as lost. Default: 400 ms; the server uses its
-    /// `--election-timeout`. Shorter: a busy peer is mistaken for a lost one. Longer: a peer is
-    /// reconnected later after a network failure.
+    /// How long to wait for a peer's answer. A stream opened by this node counts as lost if a
+    /// heartbeat is not answered within 5/4 of this time. Default: 400 ms; the server uses its
+    /// `--election-timeout`. With a smaller value, a busy peer is mistaken for a lost one. A larger
+    /// value delays reconnecting after a network failure.
     pub answer_timeout: Duration,
-    /// How long the body of a single HTTP request may take. Default: 10 s. Shorter: snapshot chunks
-    /// never arrive over a slow network. Longer: unfinished requests occupy resources for longer.
+    /// How long the body of a single HTTP request may take to arrive. Default: 10 s. With a smaller
+    /// value, snapshot chunks may never get through a slow network. A larger value lets unfinished
+    /// requests occupy resources for longer.
     pub body_timeout: Duration,
-    /// The certificates between nodes, if they use TLS.
+    /// The certificates for connections between nodes; `None` without TLS.
     pub tls: Option<Arc<ClientTls>>,
 }
 
@@ -51,7 +52,7 @@ pub struct PeerThreads {
     pub control: runtime::Handle,
     /// One thread that may block on the disk: reads the appends of peers.
     pub log: runtime::Handle,
-    /// The tokio worker, for large transfers that are not urgent. It may also be several threads.
+    /// The general tokio runtime (one or more threads), for large transfers that are not urgent.
     pub bulk: runtime::Handle,
 }
 

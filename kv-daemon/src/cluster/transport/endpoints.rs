@@ -1,9 +1,9 @@
 //! The HTTP endpoints under `/raft/`, for other nodes and for people with curl.
 //!
 //! Sender, receiver, cluster and protocol version of a request are checked first, and a refused
-//! request never reaches the core. Nodes usually upgrade the connection to a stream of messages. A
-//! request can also contain a single message; its response then contains the answer of the core.
-//! Malformed input causes neither a panic nor unbounded memory use.
+//! request never reaches the Raft core. Nodes usually upgrade the connection to a stream of
+//! messages. A request can also contain a single message; the response then contains the core's
+//! answer. Malformed input causes neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -33,11 +33,11 @@ use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
 use raft_core::bootstrap::{Hello, PROTOCOL, PeerSpec};
 
-/// The largest vote, heartbeat or read index that is accepted. They are small.
+/// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
 
-/// The endpoints of one node. `/raft/hello` is answered from the start, the others after
-/// [`open`](Endpoints::open). Clones share the same state.
+/// The endpoints of one node. `/raft/hello` is answered from the start, all other endpoints only
+/// after [`open`](Endpoints::open). Clones share the same state.
 #[derive(Clone)]
 pub struct Endpoints {
     inner: Arc<Inner>,
@@ -94,8 +94,9 @@ impl Endpoints {
         let _ = self.inner.peers.set(peers);
     }
 
-    /// The last node that took this one for a member of its cluster before this node took messages.
-    /// If this node is new, it was probably that member, and has lost its disk.
+    /// The last peer that addressed this node as a cluster member before this node had joined a
+    /// cluster. If this node is new, it was probably a member of that peer's cluster and has lost
+    /// its disk.
     pub fn former_peer(&self) -> watch::Receiver<Option<PeerSpec>> {
         self.inner.former_peer.subscribe()
     }
@@ -205,8 +206,8 @@ impl PeerHeaders {
 }
 
 impl Shared {
-    /// Refuses a request whose headers show that it is not from a peer, or not for this node. A
-    /// request may lack these headers: what its frames say about the sender is checked too.
+    /// Refuses a request whose headers show that it is not from a peer, or not for this node. The
+    /// headers are optional, because the sender named in each frame is checked too.
     fn check_headers(self: &Arc<Self>, headers: &PeerHeaders) -> Result<(), RequestRefused> {
         if let Some(protocol) = headers.protocol
             && protocol != PROTOCOL
@@ -224,8 +225,8 @@ impl Shared {
     }
 
     /// Refuses a message that is not from a node of this cluster, or not for this node. The sender
-    /// need not be a member as far as this node knows: a node that lags does not know the newest
-    /// members, but they may need its vote.
+    /// need not be in this node's membership list: a lagging node does not know the newest members,
+    /// but they may need its vote.
     fn check_link(
         &self,
         cluster: Option<ClusterId>,
@@ -267,8 +268,8 @@ impl Shared {
     }
 
     /// Delivers the frame in the body to the core and responds with the answer. Large messages are
-    /// accepted only with a `kv-from` header, and one at a time for each sender: a newer one
-    /// cancels the older, because a sender sends again only after it has given up.
+    /// accepted only with a `kv-from` header, and one at a time for each sender. A newer message
+    /// cancels the older one, because a peer sends again only after giving up on the older one.
     async fn answer_frame(
         self: &Arc<Self>,
         name: &str,
@@ -386,7 +387,7 @@ fn is_json(headers: &HeaderMap) -> bool {
     content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("application/json"))
 }
 
-/// 405 with the allowed methods; for OPTIONS, 204 with the same.
+/// Responds with 405, or with 204 to OPTIONS. Both responses list the allowed methods.
 fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     let (allowed, usual) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),

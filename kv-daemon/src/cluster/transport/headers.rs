@@ -1,8 +1,8 @@
 //! The headers of requests that carry messages or forwarded requests between nodes, and the
 //! responses that refuse such a request.
 //!
-//! A refusal because of these headers says what the sender and this node have, so that its reader
-//! can tell which of them has to be corrected.
+//! A refusal caused by these headers states both the sender's value and this node's value, so that
+//! an operator can tell which node is misconfigured.
 
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -45,7 +45,7 @@ pub(crate) fn insert_peer_headers(link: PeerLink, headers: &mut HeaderMap) {
     insert(KV_TO, format!("{:016x}", link.to.0));
 }
 
-/// The headers of a received request, apart from [`KV_ADDRESS`]; `None` for those that are missing.
+/// The `kv-*` headers of a received request, except `kv-address`. A missing header is `None`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PeerHeaders {
     pub(crate) cluster: Option<ClusterId>,
@@ -92,8 +92,8 @@ impl RequestRefused {
         RequestRefused { status: StatusCode::BAD_REQUEST, kind, title, detail: detail.into() }
     }
 
-    /// 409: the sender belongs to another cluster, has another protocol version or the id of this
-    /// node, or meant another node.
+    /// 409: the sender belongs to another cluster, uses another protocol version, has the same id
+    /// as this node, or addressed the request to another node.
     pub(crate) fn peer_mismatch(detail: impl Into<String>) -> RequestRefused {
         let title = "The sender is not a valid peer of this node";
         let kind = "urn:kv:peer-mismatch";

@@ -31,8 +31,9 @@ pub(crate) struct OpenConnection {
 
 /// Why a request to a peer failed, with a human-readable reason.
 pub(super) enum PeerError {
-    /// This node does not know the peer as a member, so it has no address for it. That ends soon: a
-    /// new member and the others may exchange messages before their logs list each other.
+    /// This node does not know the peer as a member, so it has no address for it. This is
+    /// temporary: a new member and the existing members may exchange messages before their logs
+    /// list each other.
     NoAddress,
     /// The peer runs, but takes no messages: it is joining the cluster, or stopping.
     NotReady(String),
@@ -92,8 +93,8 @@ pub(super) async fn open_to(shared: &Shared, peer: &Peer) -> Result<OpenConnecti
     open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)
 }
 
-/// Waits for `work`, which uses the connection, and polls the connection meanwhile. The error says
-/// how the connection ended if it ended first.
+/// Waits for `work`, which uses the connection, and polls the connection meanwhile. If the
+/// connection ends before `work` finishes, the error says why.
 pub(crate) async fn drive<C, E, F>(connection: &mut C, work: F) -> Result<F::Output, String>
 where
     C: Future<Output = Result<(), E>> + Unpin,

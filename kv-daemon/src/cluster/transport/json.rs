@@ -64,7 +64,7 @@ pub(super) fn vote_reply(message: &Message) -> Option<String> {
     };
     let Message { from, term, id, .. } = *message;
     let reply = VoteReply { from, term: term.0, id, granted };
-    Some(serde_json::to_string(&reply).expect("numbers and digits have a JSON form"))
+    Some(serde_json::to_string(&reply).expect("a vote reply can always be serialized"))
 }
 
 #[cfg(test)]
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn a_vote_can_be_requested_in_json() {
         let body = br#"{"from":"00000000000000a1","term":3,"last":{"index":5,"term":2}}"#;
-        let request = parse_vote_request("request-vote", NodeId(7), body).expect("it is valid");
+        let request = parse_vote_request("request-vote", NodeId(7), body).expect("valid JSON");
         assert_eq!((request.from, request.to, request.term), (NodeId(0xa1), NodeId(7), Term(3)));
         let last = LogPosition::new(Index(5), Term(2));
         assert_eq!(request.body, Body::RequestVote { last, transfer: false });

@@ -1,9 +1,8 @@
 //! Messages and forwarded requests between the nodes of one cluster, all over the one port of each
 //! node.
 //!
-//! The Raft core passes its messages to [`PeersTransport`], which writes each of them to a
-//! connection to its receiver, or queues it, and returns at once. Connections are opened when they
-//! are first needed and reopened when they fail:
+//! The Raft core passes its messages to [`PeersTransport`], which writes or queues each message and
+//! returns at once. Connections are opened when they are first needed and reopened when they fail:
 //!
 //! | connection | carries |
 //! |---|---|
@@ -11,10 +10,10 @@
 //! | log stream | appends and their answers |
 //! | snapshots | snapshot chunks, one `POST /raft/install-snapshot` after the other |
 //! | small requests | client requests forwarded to the leader, in the endless body of a `POST` |
-//! | large requests | those above 64 KiB, in the same way |
+//! | large requests | forwarded requests above 64 KiB, sent in the same way |
 //!
 //! The two streams begin as HTTP requests and are upgraded to streams of frames
-//! (`opened_streams.rs`, `accepted_streams.rs`). The others are in `snapshots.rs` and
+//! (`opened_streams.rs`, `accepted_streams.rs`). The other connections are in `snapshots.rs` and
 //! `forwarding/`.
 //!
 //! Two threads read the requests of peers: one takes control messages and never blocks, the other
@@ -22,12 +21,11 @@
 //! also serves clients, so with a single client no other thread has to be woken to answer a
 //! committed write.
 //!
-//! Every request of a peer to the core can also be sent as a single HTTP request, for example with
-//! curl. The HTTP response then waits for the answer of the core (`pending_responses.rs`).
+//! Every Raft request can also be sent as a single HTTP request, for example with curl. The HTTP
+//! response then waits for the answer of the core (`pending_responses.rs`).
 //!
-//! Nothing here makes a decision of Raft. Messages may get lost (a full queue, a broken
-//! connection), which the core tolerates. A forwarded request that may have left this node is never
-//! sent again.
+//! The transport contains no Raft logic. Messages may get lost (a full queue, a broken connection),
+//! which the core tolerates. A forwarded request that may have left this node is never sent again.
 
 mod accepted_streams;
 mod config;

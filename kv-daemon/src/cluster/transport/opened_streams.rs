@@ -29,15 +29,16 @@ use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::Shared;
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
 
-/// How long a peer may take to accept a stream. Longer: after a network failure the peer is
-/// reconnected later.
+/// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
+/// failure.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Streams that fail sooner than this count as a failed attempt, so the next attempt waits.
+/// Streams that fail sooner than this count as a failed attempt, so the next attempt is delayed by
+/// a backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Bytes of control messages that may be queued.
 const QUEUED_CONTROL_BYTES_MAX: u64 = 64 << 10;
-/// Bytes of appends that may be queued. The core limits its unacknowledged bytes to far less, but
-/// an empty queue accepts one message of any size.
+/// Bytes of appends that may be queued; an empty queue accepts one message of any size. The core
+/// keeps far fewer bytes unacknowledged, so this limit is rarely reached.
 const QUEUED_LOG_BYTES_MAX: u64 = 128 << 20;
 /// The largest answer that is accepted. Answers are small.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -61,8 +62,8 @@ enum StreamEnd {
 impl OpenedStreams {
     pub(super) fn new(config: &PeersConfig) -> OpenedStreams {
         let outgoing = |bytes_max| {
-            // A quarter more than the election timeout, because a peer may answer late while it is
-            // busy.
+            // Wait a quarter longer than `answer_timeout` (the election timeout), because a peer
+            // may answer late while it is busy.
             Outgoing::new(config.cluster, bytes_max, config.answer_timeout * 5 / 4)
         };
         OpenedStreams {
@@ -202,8 +203,8 @@ async fn exchange_messages(
     });
     let read_log = MessageReader::new(log.reading, incoming(StreamKind::Log))
         .deliver_all(|answers| shared.deliver(answers));
-    // What `flush` leaves over, such as large appends, is written on the tokio worker, where it
-    // delays neither heartbeats nor fast requests of clients.
+    // Bytes that `flush` (`stream_io.rs`) did not write, such as large appends, are written on the
+    // `bulk` runtime, where they delay neither heartbeats nor fast client requests.
     let writing_peer = peer.clone();
     let write_log = shared
         .threads
@@ -212,8 +213,8 @@ async fn exchange_messages(
     let mut write_log = AbortOnDrop(write_log);
     let mut stopping = shared.stopping.subscribe();
     tokio::select! {
-        // In this order, so that answers which have arrived are read before one is declared
-        // overdue.
+        // Poll in this order, so that answers that have already arrived are read before the check
+        // for an overdue answer.
         biased;
         error = streams.control.write_to(control.writing) => StreamEnd::Broken(error.to_string()),
         reason = read_control => StreamEnd::Broken(reason),
@@ -233,11 +234,12 @@ async fn answer_overdue(shared: &Shared, peer: &Peer) {
             return;
         }
         if lost_at == Time::NEVER {
-            // Every request is answered, so the peer works. A probe may have reported otherwise
-            // while these streams were being opened.
+            // Every request is answered, so the peer works. A probe (a test connection, see
+            // `shared.rs`) may have marked it unreachable while these streams were being opened.
             peer.reachability.succeeded();
         }
-        // A request sent during this pause is not overdue before the pause ends.
+        // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue
+        // before we wake.
         sleep(lost_at.since(now).min(shared.config.answer_timeout)).await;
     }
 }

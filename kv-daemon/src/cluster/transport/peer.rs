@@ -22,8 +22,8 @@ use crate::cluster::transport::stream_io::MessageWriter;
 pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) reachability: Reachability,
-    /// Where the peer is if it is not at its address in the membership: that address, and the new
-    /// one.
+    /// Set if the peer was found at a new address: (its address in the membership, the new
+    /// address).
     pub(super) moved: Mutex<Option<(String, String)>>,
     /// The streams that this node opens: for its requests, and the peer's answers to them.
     pub(super) streams: OpenedStreams,
@@ -33,11 +33,11 @@ pub(super) struct Peer {
     /// The newest log stream that the peer has opened.
     pub(super) log_stream: Mutex<Weak<LogStream>>,
     /// Counts how often the streams with this peer were replaced because it had stopped answering.
-    /// Older connections for other purposes may then still be stuck, because TCP waits longer and
-    /// longer before it retransmits. The tasks that use them watch this counter and close them.
+    /// The connections for snapshots and forwarded requests may then still be stuck in TCP's
+    /// retransmission backoff, so their tasks watch this counter and close them.
     pub(super) reconnects: watch::Sender<u64>,
-    /// Counts the large messages that the peer has sent as single HTTP requests. A newer one
-    /// cancels an older one that is still being received or answered.
+    /// Counts the large messages that the peer has sent as single HTTP requests. A new message
+    /// cancels an older message that is still being received or answered.
     pub(super) large_messages: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_streams: Mutex<VecDeque<AbortHandle>>,
@@ -65,7 +65,7 @@ pub(super) enum PeerTask {
 pub struct PeerStats {
     /// The peer.
     pub id: NodeId,
-    /// The time from a heartbeat to its answer, smoothed; `None` before the first.
+    /// The time from a heartbeat to its answer, smoothed; `None` before the first answer.
     pub rtt: Option<Duration>,
     /// Bytes of Raft messages written to its connections.
     pub sent_bytes: u64,
@@ -73,7 +73,7 @@ pub struct PeerStats {
     pub errors: u64,
     /// Messages dropped because a queue was full or the peer could not be reached.
     pub dropped: u64,
-    /// Whether the latest attempt to reach it succeeded; `None` before the first.
+    /// Whether the latest attempt to reach the peer succeeded; `None` before any attempt.
     pub up: Option<bool>,
     /// Why the latest attempt failed, if it did.
     pub failure: Option<String>,
@@ -146,7 +146,8 @@ impl Peer {
         }
     }
 
-    /// A stream that the peer has opened has ended. Returns whether it was the newest of its kind.
+    /// Call this when a stream opened by the peer has ended. Removes `writer` and returns true if
+    /// that stream was still the newest of its kind.
     pub(super) fn remove_answer_writer(
         &self,
         kind: StreamKind,

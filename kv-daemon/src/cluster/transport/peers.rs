@@ -1,6 +1,6 @@
 //! The transport as the rest of the daemon uses it: [`Peers`] forwards requests and reports on
-//! connections, [`PeersTransport`] takes the core's messages, [`Core`] and [`Service`] receive what
-//! peers send.
+//! connections, [`PeersTransport`] takes the core's messages, [`Core`] receives the Raft messages
+//! of peers, and [`Service`] their forwarded requests.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -69,7 +69,7 @@ impl Peers {
         PeersTransport { shared: self.shared.clone() }
     }
 
-    /// Sets who receives the messages of peers, and who answers forwarded requests. Only the first
+    /// Sets the receiver of Raft messages and the handler of forwarded requests. Only the first
     /// call has an effect.
     pub fn attach(&self, core: Arc<dyn Core>, service: Arc<dyn Service>) {
         let _ = self.shared.service.set(service);
@@ -99,15 +99,15 @@ impl Peers {
         lock(&self.shared.peers).values().map(|peer| peer.stats()).collect()
     }
 
-    /// Another cluster that now takes this node for one of its own members: those try to reach it
-    /// about once a second.
+    /// The id of another cluster that has addressed this node as its member in the last 5 seconds.
+    /// Such a cluster retries about once a second.
     pub fn foreign_cluster(&self) -> Option<ClusterId> {
         let last = *lock(&self.shared.foreign_cluster);
         last.filter(|(_, at)| at.elapsed() < Duration::from_secs(5)).map(|(cluster, _)| cluster)
     }
 
-    /// Connects to the peer at this address, where it was found, until its address in the
-    /// membership changes.
+    /// Records that the peer was found at `address`. New connections use `address` until the peer's
+    /// address in the membership changes.
     pub fn set_address(&self, id: NodeId, address: String) {
         let Some(core) = self.shared.core.get() else { return };
         if let Some(member) = core.membership().member(id) {
@@ -132,8 +132,8 @@ impl Transport for PeersTransport {
         let now = self.shared.now();
         let mut messages = messages.into_iter().peekable();
         while let Some(message) = messages.next() {
-            // Consecutive messages for the same stream are written with one system call, after the
-            // last.
+            // Consecutive messages for the same stream are written with one system call, so flush
+            // only after the last of them.
             let stream = stream_of(&message);
             let flush = messages.peek().is_none_or(|next| stream_of(next) != stream);
             if message.body.is_reply() {

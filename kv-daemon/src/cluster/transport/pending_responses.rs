@@ -1,5 +1,5 @@
-//! HTTP responses that wait for an answer of the core: those to messages that were sent as single
-//! HTTP requests. Messages on streams do not need this.
+//! A Raft message can arrive as a single HTTP request. Its handler then waits here for the reply of
+//! the Raft core. Messages on streams do not need this.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,12 +18,12 @@ const WAITING_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct PendingResponses {
     waiting: Mutex<BTreeMap<(NodeId, u64), oneshot::Sender<Message>>>,
-    /// The size of `waiting`. While it is 0, as nearly always, answers do not need the lock.
+    /// The size of `waiting`. It is nearly always 0, and `respond` then skips the lock.
     count: AtomicUsize,
 }
 
 impl PendingResponses {
-    /// Registers a request, and returns where its answer arrives. `None`: too many are waiting.
+    /// Registers a request and returns the receiver for its answer; `None` if too many are waiting.
     pub(super) fn register(&self, peer: NodeId, id: u64) -> Option<oneshot::Receiver<Message>> {
         let mut waiting = lock(&self.waiting);
         // Requests that were cancelled or timed out are removed only here.
@@ -37,7 +37,8 @@ impl PendingResponses {
         Some(answer)
     }
 
-    /// Responds with an answer of the core, or returns the answer if no response waits for it.
+    /// Hands the core's reply to the waiting HTTP handler. Returns the reply if no handler is
+    /// waiting.
     pub(super) fn respond(&self, answer: Message) -> Option<Message> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Some(answer);

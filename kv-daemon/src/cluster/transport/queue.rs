@@ -28,8 +28,7 @@ struct State<T> {
     queue: VecDeque<(T, usize)>,
     bytes: usize,
     reader: Option<Waker>,
-    /// Whether [`QueueBody`] may take items. It may not before the receiver has accepted the
-    /// request.
+    /// Whether [`QueueBody`] may take items. False until the peer has accepted the HTTP request.
     is_readable: bool,
     is_closed: bool,
 }
@@ -107,7 +106,7 @@ impl<T> SendQueue<T> {
     }
 }
 
-/// Releases the lock and then wakes the reader, which takes the lock at once.
+/// Releases the lock before waking the reader, because the reader needs the lock immediately.
 fn unlock_and_wake<T>(mut state: MutexGuard<'_, State<T>>) {
     let reader = state.reader.take();
     drop(state);

@@ -17,12 +17,12 @@ use crate::cluster::transport::shared::lock;
 /// failure, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
-/// How many attempts in a row may fail before the log says so, if the peer runs but is not ready. A
-/// node that joins the cluster needs a moment.
+/// How many "not ready" answers in a row are tolerated before a warning is logged. A node that
+/// joins the cluster needs a moment.
 const NOT_READY_MAX: u32 = 5;
-/// The wait after the peer has refused this node. It is shorter than `--form-after`: if the peer
-/// has lost its disk, it listens that long for calls of its former cluster before it forms a new
-/// one.
+/// The wait after the peer has refused this node. It must be shorter than `--form-after`, which is
+/// how long a peer that has lost its disk waits to hear from its former cluster before forming a
+/// new cluster.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
 
 /// What is known about the connections to one peer.
@@ -38,7 +38,7 @@ struct State {
     last_attempt: LastAttempt,
     /// How many attempts in a row have failed; at most 16.
     failures: u32,
-    /// Whether the log says that the peer cannot be reached.
+    /// Whether the current outage has been logged.
     is_reported: bool,
     /// When the latest attempt began.
     attempt_at: Instant,
@@ -48,7 +48,7 @@ struct State {
     /// Whether any attempt has succeeded.
     has_connected: bool,
     /// Whether anything was received from the peer since a probe last found that its process had
-    /// ended.
+    /// ended. A probe is a test connection, made after a connection broke.
     has_received: bool,
     is_probing: bool,
     /// The state of the random numbers that spread retries.
@@ -59,12 +59,12 @@ struct State {
 enum LastAttempt {
     None,
     Succeeded,
-    /// For this reason.
+    /// Holds the reason.
     Failed(String),
 }
 
 impl Reachability {
-    /// For a peer to which no connection was attempted yet.
+    /// Creates the state for a peer before the first connection attempt.
     pub(super) fn new(peer_name: String, seed: u64) -> Reachability {
         let state = State {
             peer_name,
@@ -151,7 +151,8 @@ impl Reachability {
         self.failed_attempt(why, NOT_READY_MAX);
     }
 
-    /// The first `unreported_max` failures in a row are not worth a line in the log.
+    /// Records a failure and schedules the retry. The first `unreported_max` failures in a row are
+    /// not logged.
     fn failed_attempt(&self, error: &str, unreported_max: u32) {
         let mut state = lock(&self.state);
         if !state.is_reported && unreported_max <= state.failures {
@@ -162,9 +163,9 @@ impl Reachability {
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.failures)).min(BACKOFF_MAX);
         state.failures = state.failures.saturating_add(1).min(16);
         let wait = wait.mul_f64(state.next_jitter());
-        // While the network loses everything, an attempt takes longer than this wait. The next
-        // attempt then follows at once, so that the peer is found soon after the network works
-        // again.
+        // The wait counts from the start of the attempt. While the network drops all packets, an
+        // attempt takes longer than the wait. The next attempt then follows at once, so that the
+        // peer is found soon after the network works again.
         state.retry_at = Some(state.attempt_at + wait);
     }
 
@@ -200,7 +201,7 @@ impl Reachability {
         state.has_received &= !is_gone;
     }
 
-    /// Whether the latest attempt succeeded; `None` before the first.
+    /// Whether the latest attempt succeeded; `None` before any attempt.
     pub(super) fn is_up(&self) -> Option<bool> {
         match lock(&self.state).last_attempt {
             LastAttempt::None => None,

@@ -35,7 +35,7 @@ pub(super) struct Shared {
     pub(super) service: OnceLock<Arc<dyn Service>>,
     pub(super) pending_responses: PendingResponses,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
-    /// The last cluster that took this node for one of its own members, and when it did so.
+    /// The last cluster that mistook this node for one of its own members, and when it did so.
     pub(super) foreign_cluster: Mutex<Option<(ClusterId, Instant)>>,
     /// Becomes true when the node stops.
     pub(super) stopping: watch::Sender<bool>,
@@ -84,8 +84,8 @@ impl Shared {
     }
 
     /// Sends an answer of the core to the peer that asked: as the response to its HTTP request if
-    /// there is one, else on the stream that the peer has opened. Never blocks. `flush` as for
-    /// [`send_request`](Shared::send_request).
+    /// there is one, else on the stream that the peer has opened. Never blocks. `flush` has the
+    /// same meaning as in [`send_request`](Shared::send_request).
     pub(super) fn send_answer(&self, now: Time, message: Message, flush: bool) {
         let kind = StreamKind::of(&message.body).expect("only snapshot chunks have no stream");
         let writer = self.peer(message.to).answer_writer(kind);
@@ -127,7 +127,8 @@ impl Shared {
         peers.entry(id).or_insert_with(|| Arc::new(Peer::new(self, id))).clone()
     }
 
-    /// Whether this peer is known already, or may become known. Anybody can invent a node id.
+    /// Whether this peer is already in `peers`, or there is room to add it. The map is bounded
+    /// because anybody can invent node ids.
     pub(super) fn has_room_for(&self, id: NodeId) -> bool {
         let peers = lock(&self.peers);
         peers.contains_key(&id) || peers.len() < PEERS_MAX
@@ -182,8 +183,8 @@ impl Shared {
 }
 
 /// Finds out whether the peer's process is gone, by connecting to its addresses. A dying process
-/// may still accept connections for a moment after the others broke, so a success is checked again
-/// a little later.
+/// may still accept connections for a moment after its existing connections broke, so a successful
+/// connect is repeated after a pause.
 async fn probe(shared: Arc<Shared>, peer: Arc<Peer>) {
     const PAUSES: [Duration; 4] = [
         Duration::ZERO,

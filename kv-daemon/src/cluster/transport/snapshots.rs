@@ -22,8 +22,8 @@ use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, ope
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 
-/// How long a chunk may take, including its answer. Longer: a lost connection delays a snapshot
-/// more. Shorter: no chunk ever arrives over a slow network.
+/// How long a chunk may take, including its answer. With a larger value, a lost connection delays
+/// the snapshot for longer. With too small a value, no chunk ever arrives over a slow network.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 

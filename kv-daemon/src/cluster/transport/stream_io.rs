@@ -37,7 +37,7 @@ const DIRECT_WRITE_BYTES_MAX: u64 = 256 << 10;
 /// About how many bytes the writing task writes before it lets other tasks of its thread run.
 const POLL_BYTES_MAX: usize = 1 << 20;
 
-/// A connection after its HTTP upgrade, which can still be used on any runtime.
+/// A connection after its HTTP upgrade, in a form that can be moved to any tokio runtime.
 pub(super) struct UpgradedStream {
     stream: MovableStream,
     /// Bytes that the HTTP implementation has read beyond the end of the HTTP message.
@@ -47,8 +47,8 @@ pub(super) struct UpgradedStream {
 enum MovableStream {
     /// Not registered with any runtime.
     Plain(std::net::TcpStream),
-    /// Stays registered with the runtime that has accepted or opened it, which wakes the tasks of
-    /// other runtimes.
+    /// Stays registered with the runtime that has accepted or opened it. That runtime wakes the
+    /// task that uses the stream, even if the task runs elsewhere.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -103,7 +103,7 @@ impl UpgradedStream {
         }
     }
 
-    /// Whether the other side has closed it already.
+    /// Whether the other side has already closed the connection.
     pub(super) fn is_closed(&self) -> bool {
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         let received = match &self.stream {
@@ -154,8 +154,8 @@ impl MessageWriter {
             return;
         };
         if state.outgoing.waiting_bytes() <= DIRECT_WRITE_BYTES_MAX {
-            // The socket wakes the writing task when it accepts the rest. Errors are handled there
-            // too.
+            // If the socket is full, it wakes the writing task once there is room again. Errors are
+            // left to that task too.
             let written = self.poll_write(&mut state, &mut Context::from_waker(&waker));
             if !matches!(written, Poll::Ready(Err(_))) {
                 return;
@@ -165,8 +165,9 @@ impl MessageWriter {
         waker.wake();
     }
 
-    /// Uses this connection, and writes what [`flush`](MessageWriter::flush) could not. Returns
-    /// when the connection breaks or the writer is closed; messages still queued then are dropped.
+    /// The writing task: makes `socket` the current connection, and writes the bytes that
+    /// [`flush`](MessageWriter::flush) could not. Returns when the connection breaks or the writer
+    /// is closed; messages still queued then are dropped.
     pub(super) async fn write_to(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> io::Error {
         let connection = self.connect(socket);
         let _disconnect = DisconnectOnDrop { writer: self, connection };
@@ -187,7 +188,7 @@ impl MessageWriter {
         .await
     }
 
-    /// Returns the number of this connection.
+    /// Makes `socket` the current connection, and returns the number that identifies it.
     fn connect(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> u64 {
         let mut state = lock(&self.state);
         state.socket = Some(socket);
@@ -245,7 +246,7 @@ impl MessageWriter {
         loop {
             let slices = outgoing.slices();
             if slices.is_empty() {
-                // TLS has a buffer of its own.
+                // Flush, because TLS buffers data too.
                 return Pin::new(&mut *socket).poll_flush(context);
             }
             if POLL_BYTES_MAX <= polled {
@@ -263,8 +264,8 @@ impl MessageWriter {
     }
 }
 
-/// Disconnects when the writing task ends, also when it is cancelled. If it ends late, because it
-/// was cancelled on another runtime, the next connection may already be open, and stays open.
+/// Disconnects when the writing task returns or is cancelled. A task on another runtime may end
+/// only after a newer connection has been opened; that connection is left open.
 struct DisconnectOnDrop<'a> {
     writer: &'a MessageWriter,
     connection: u64,
@@ -316,7 +317,8 @@ impl MessageReader {
 }
 
 impl MessageDecoder {
-    /// The same as [`MessageReader::next`], through any handle to the same connection.
+    /// Reads the next messages like `MessageReader::next`, but from `socket`, which may be any
+    /// handle to the same connection.
     pub(super) async fn read_from(
         &mut self,
         socket: &mut (impl AsyncRead + Unpin),

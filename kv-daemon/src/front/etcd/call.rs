@@ -1,5 +1,5 @@
-//! One call of a method: receives its requests and sends its responses, over gRPC or as JSON. Each
-//! message counts towards the memory of the connection until it is sent.
+//! One call of an etcd API method: receives its requests and sends its responses, over gRPC or as
+//! JSON. Each message counts towards the memory of the connection until it is sent.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use kv_proto::status::{Code, Status};
 
 /// Longer messages are not decoded or encoded on the thread of their connection.
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// The only response of a call needs no memory of its own up to this size. So a client always learns
-/// that a plain write was applied.
+/// The response of a unary call needs no memory reservation up to this size. So a lack of memory
+/// never keeps a client from learning that a plain write was applied.
 pub const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
-/// What a message takes in the queues of its connection, besides its bytes.
+/// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUED_BYTES: usize = 512;
-/// How long a stream waits for memory before it looks again.
+/// How long a stream sleeps before it tries again to reserve memory.
 pub const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Carries the encoded messages of one call.
@@ -43,7 +43,8 @@ impl<'a> Call<'a> {
     pub async fn serve(self) -> Result<(), Status> {
         let context = Arc::clone(&self.context);
         let mut result = (context.method.handler)(self).await;
-        // After "no leader", clients give up a stream. Unless they have asked for that, they are to open it again.
+        // etcd clients abandon a stream after "no leader". Unless the client asked for that error
+        // with the `hasleader` header, report a timeout instead, so that it reopens the stream.
         if context.method.is_stream && result == Err(Status::NO_LEADER) {
             result = context.check().and(Err(Status::TIMED_OUT));
         }
@@ -101,7 +102,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends a response for which `reservation` has the memory.
+    /// Sends a response whose memory is already reserved by `reservation`.
     pub async fn send_with(
         &mut self,
         response: impl Message,
@@ -125,12 +126,14 @@ async fn encode(
 ) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
     let encoded = async move { encoding.encode(&message) };
-    // It does not wait for a turn, because the message takes more memory than its encoding.
+    // Bypass the connection's limit on slow calls: a waiting message takes more memory than its
+    // encoded form.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
     counted(bytes.into(), reservation)
 }
 
-/// With this code, clients repeat reads, but not writes.
+/// The error for a response that does not fit in memory. On `Unavailable`, etcd clients retry reads
+/// but not writes.
 fn no_memory_for_answer() -> Status {
     let why = "the request was carried out, but too many large answers wait to be read; ask for less at a time";
     Status::new(Code::Unavailable, why)

@@ -1,4 +1,5 @@
-//! What the handler of a call works with: who calls, the node, and the allowance of the connection.
+//! The context that the handler of a call gets: the caller, the node, and the connection's
+//! `Allowance` (its limits on memory and slow work).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,10 +22,10 @@ use kv_service::request::{Answer, ReadLevel, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
 
-/// How long a request may take, as in etcd. A client that waits less cancels its call.
+/// How long a request may take, as in etcd. A client with a shorter timeout cancels its call.
 pub const TIMEOUT: Duration = Duration::from_secs(7);
 
-/// A call with `hasleader` ends after this time without a leader, as in etcd.
+/// A call with the `hasleader` header ends after this time without a leader, as in etcd.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
@@ -36,7 +37,7 @@ pub struct Connection {
     shared: Arc<Shared>,
     caller: Caller,
     allowance: Arc<Allowance>,
-    /// For the method that needs no token.
+    /// Separate limits for `Authenticate`, the only method that needs no token.
     login_allowance: Arc<Allowance>,
 }
 
@@ -99,7 +100,8 @@ impl Context {
         Ok(self.access.insert(access).check_role(role)?)
     }
 
-    /// Records the end of the call in the metrics, and in the log if it needs an administrator.
+    /// Records the end of the call in the metrics, and in the audit log if the method needs the
+    /// admin role.
     pub fn record(&self, code: Code) {
         let Method { name, role, .. } = self.method;
         self.shared.etcd_calls.record(name, code);
@@ -142,12 +144,14 @@ impl Context {
         answer.await.map_err(of_failure)
     }
 
-    /// See [`Shared::view`]. The caller checks which keys the client may see.
+    /// Returns a read-only snapshot of the store, as fresh as `level` requires. The calling handler
+    /// must check which keys the client may see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
         self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(of_failure)
     }
 
-    /// Refuses keys that the client may not use, and a range that can have keys of several clusters.
+    /// Refuses keys that the client may not use, and a range that can have keys of several
+    /// clusters.
     pub fn allow_range(&self, range: &KeyRange) -> Result<(), Status> {
         if let Some(access) = &self.access {
             access.check_range(range)?;
@@ -164,14 +168,15 @@ impl Context {
         self.allowance.reserve(bytes).ok_or_else(|| self.no_memory())
     }
 
-    /// Clients only open a stream again after the code `Unavailable`.
+    /// The error for a failed memory reservation. Streams get `Unavailable`, because clients reopen
+    /// a stream only after that code.
     pub fn no_memory(&self) -> Status {
         let code = if self.method.is_stream { Code::Unavailable } else { Code::ResourceExhausted };
         Status { code, ..Status::TOO_MANY_REQUESTS }
     }
 
-    /// Carries out slow work on a thread that serves no connections, when it is its turn among the calls
-    /// of this connection.
+    /// Carries out slow work on a thread that serves no connections. First waits for one of this
+    /// connection's `slow_calls` permits.
     pub async fn in_background<F>(&self, work: F) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,

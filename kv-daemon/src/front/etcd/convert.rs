@@ -20,12 +20,14 @@ pub fn key(key: &Bytes) -> Result<Bytes, Status> {
     }
 }
 
-/// Without an end it is a single key. An end that is a zero byte means all keys from `start` on.
+/// Converts etcd's `key` and `range_end`. An empty `end` selects the single key `start`. An `end`
+/// of one zero byte selects all keys from `start` on.
 pub fn keys(start: &Bytes, end: &Bytes) -> Result<Keys, Status> {
     if start.is_empty() || end.is_empty() {
         return key(start).map(Keys::One);
     }
-    // More bytes than these do not change which keys are in the range.
+    // No key is longer than `KEY_BYTES_MAX`, so truncating a bound one byte later keeps the same
+    // keys in the range.
     let cut = |bound: &Bytes| bound.slice(..bound.len().min(KEY_BYTES_MAX + 1));
     let end = if end[..] == [0] { Bytes::new() } else { cut(end) };
     Ok(Keys::Range(KeyRange { start: cut(start), end }))
@@ -63,7 +65,7 @@ pub fn query(request: &RangeRequest) -> Result<Query, Status> {
     })
 }
 
-/// In a request, a number below 1 means that none is given.
+/// In a request, a number below 1 means "not set".
 pub fn positive(number: i64) -> Option<u64> {
     (0 < number).then_some(number as u64)
 }
@@ -100,7 +102,8 @@ pub fn get_response(
     RangeResponse { header, count: kvs.len() as i64, kvs, more: false }
 }
 
-/// Whether it asks for the current record of one key, which is much faster than a query.
+/// Whether the request asks only for the current record of one key. Such a read is much faster than
+/// a query.
 pub fn is_plain_get(request: &RangeRequest) -> bool {
     let RangeRequest { serializable, limit, .. } = *request;
     *request == RangeRequest { key: request.key.clone(), serializable, limit, ..Default::default() }

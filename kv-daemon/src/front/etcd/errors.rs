@@ -53,7 +53,7 @@ pub fn of_reason(reason: Reason) -> Status {
         Reason::Importing | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
-        // This API sends no retry keys and no shard maps.
+        // This API sends no idempotency keys and no shard maps.
         Reason::RetryKeyReused | Reason::TooManyAnswers | Reason::MapRefused { .. } => internal(),
     }
 }
@@ -64,7 +64,8 @@ pub fn several_clusters<'a>(names: impl Iterator<Item = &'a MemberId>) -> Status
     Status::new(Code::FailedPrecondition, why)
 }
 
-/// For an answer of the wrong kind. Not a panic, because another node may have sent the answer.
+/// The error for an answer whose type does not match the request. Not a panic, because another node
+/// may have sent the answer.
 pub fn internal() -> Status {
     Status::new(Code::Internal, "this is a bug in raft-kv; report it")
 }

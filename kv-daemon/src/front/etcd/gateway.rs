@@ -1,5 +1,5 @@
-//! Calls as JSON over HTTP/1.1, which etcd calls its gateway. The body has all requests of the call.
-//! Each response of a stream is one chunk.
+//! Serves etcd's API as JSON over HTTP/1.1 (etcd's "gRPC gateway"). The HTTP body contains all
+//! requests of the call. Each response of a stream is one chunk.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -71,7 +71,7 @@ async fn answer(
     let mut transport = JsonCall { body, is_stream: method.is_stream, responses: sender };
     if !method.is_stream {
         Call { context, transport: &mut transport }.serve().await?;
-        return Ok(Response::new(responses.try_recv().expect("it has answered").into()));
+        return Ok(Response::new(responses.try_recv().expect("the handler responded").into()));
     }
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
         return Err(Status::invalid("the body has no request"));
@@ -90,7 +90,7 @@ async fn answer(
 }
 
 struct JsonCall {
-    /// The requests that were not received yet.
+    /// The requests that the handler has not read yet.
     body: Body,
     is_stream: bool,
     responses: mpsc::Sender<Bytes>,

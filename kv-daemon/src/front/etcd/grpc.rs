@@ -1,4 +1,5 @@
-//! Calls over gRPC: each is a stream of HTTP/2 with messages in frames, and a status in its trailers.
+//! Serves etcd's API over gRPC. Each call is an HTTP/2 stream with length-prefixed messages, and a
+//! status in its trailers.
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use kv_client::grpc::{GRPC, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
 
-/// About the memory of a call besides its requests: its task, its stream, and a short response.
+/// The approximate memory of a call, not counting its requests: its task, its stream, and a short
+/// response.
 const CALL_BYTES: usize = 8 << 10;
 
 pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
@@ -78,16 +80,16 @@ async fn serve(
 struct GrpcStream<'a> {
     context: &'a Context,
     requests: RecvStream,
-    /// What has arrived of the next requests.
+    /// Received bytes that have not been taken as requests yet.
     buffer: BytesMut,
-    /// Since when the call waits for the rest of the next request.
+    /// When the call began to wait for the rest of the next request.
     begun: Option<Instant>,
     memory: Reservation,
     responses: &'a mut Responses,
 }
 
 impl GrpcStream<'_> {
-    /// Adds the next piece to the buffer. Returns false if there are no more.
+    /// Appends the next chunk of data to the buffer. Returns false at the end of the stream.
     async fn fill(&mut self) -> Result<bool, Status> {
         let piece = match self.requests.data().now_or_never() {
             Some(piece) => piece,
@@ -123,7 +125,8 @@ impl Transport for GrpcStream<'_> {
                 if let Some(request) = take_frame(&mut self.buffer, bytes_max)? {
                     self.begun = None;
                     if self.buffer.is_empty() {
-                        // Otherwise it would keep the memory of its longest request.
+                        // Free the buffer, which would otherwise stay as large as the longest
+                        // request.
                         self.buffer = BytesMut::new();
                     }
                     return Ok(Some(request));
@@ -140,7 +143,8 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
-        // The only response of a call, if it is short, can wait for the client inside h2.
+        // A short unary response goes straight into h2's send buffer, without waiting for flow
+        // control.
         if !self.context.method.is_stream && response.len() <= FREE_RESPONSE_BYTES_MAX {
             let sent = self
                 .responses
@@ -176,7 +180,7 @@ impl Responses {
         Ok(self.body.insert(body))
     }
 
-    /// Sends as much at a time as the client has room for.
+    /// Sends `rest` in chunks, as fast as the client's flow-control window allows.
     async fn send(&mut self, mut rest: Bytes, pause_max: Duration) -> Result<(), Status> {
         let body = self.body()?;
         while !rest.is_empty() {

@@ -1,5 +1,5 @@
-//! Reads, writes and deletes keys, and compacts their history. What the store has no request for
-//! becomes a transaction with one operation.
+//! Reads, writes and deletes keys, and compacts their history. An etcd request without a direct
+//! equivalent in the store becomes a transaction with one operation.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use kv_proto::{
 use kv_service::request::{Answer, Condition, ReadLevel, Request};
 use kv_service::store::command::{Refusal, routing_key};
 
-/// The largest answer with several keys.
+/// The maximum size of a response with several keys.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<RangeResponse, Status> {
@@ -32,7 +32,8 @@ pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<Range
     Ok(convert::get_response(context.header_at(revision), request.key, record))
 }
 
-/// Reads a view of the store, which has none of the limits of a transaction.
+/// Runs a range query on a read-only snapshot of the store, so the size limits of a transaction do
+/// not apply.
 async fn query(
     context: Arc<Context>,
     request: RangeRequest,
@@ -44,7 +45,8 @@ async fn query(
     if let Some(ownership) = store.ownership()
         && routing_key(&query.range).is_some_and(|key| !ownership.serves(key))
     {
-        // A transaction is forwarded to the cluster that has the keys.
+        // Another cluster owns these keys. Use a transaction, because transactions are forwarded to
+        // the owner.
         return match execute(context, Op::RequestRange(request)).await? {
             (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
             _ => Err(internal()),

@@ -1,4 +1,5 @@
-//! Grants, renews, shows and revokes leases. etcd counts their time in seconds, and its ids have a sign.
+//! Grants, renews, shows and revokes leases. etcd uses seconds and signed lease ids, where the
+//! store uses milliseconds and unsigned ids.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +20,10 @@ use kv_proto::{
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS};
 
-/// How many leases of one stream are renewed at a time. They share one round of heartbeats.
+/// How many leases of one stream are renewed at a time. These renewals share the round of
+/// heartbeats that confirms the leader.
 const RENEWALS_MAX: usize = 64;
-/// About the memory of a renewal in progress.
+/// The approximate memory of a renewal in progress.
 const RENEWAL_BYTES: usize = 2 << 10;
 /// How often a stream without requests checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +90,7 @@ pub async fn time_to_live(
     let Some(LeaseInfo { ttl_ms, left_ms, mut keys, .. }) = lease else {
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
-    // A lease may have keys of other clients.
+    // Other clients may have attached keys to this lease. Show only the keys this client may read.
     keys.retain(|key| request.keys && context.allow_range(&KeyRange::of_key(key)).is_ok());
     let (ttl, granted_ttl) = (seconds(left_ms.unwrap_or(ttl_ms)), seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })

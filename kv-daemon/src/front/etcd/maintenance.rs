@@ -21,7 +21,8 @@ use kv_proto::{
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
 use kv_service::store::Store;
 
-/// How much of a backup one response has. It leaves room for the header in a short message.
+/// The backup bytes per response. With its header, a response stays short enough to be encoded on
+/// the connection's thread.
 const BLOB_BYTES: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
 pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
@@ -33,7 +34,7 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
     Ok(StatusResponse {
         header: context.header(),
         version: ETCD_VERSION.to_owned(),
-        // etcdctl divides by this.
+        // At least 1, because etcdctl divides by this value.
         db_size: (store.used_bytes() + history_bytes).max(1) as i64,
         db_size_in_use: store.used_bytes() as i64,
         leader: status.leader().map_or(0, |id| id.0),
@@ -45,7 +46,7 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
     })
 }
 
-/// The only alarm is a full store or disk. It begins and ends by itself.
+/// The only alarm is a full store or disk. The node raises and clears it automatically.
 pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let member_id = context.shared.node.me.node_id.0;
     let alarms = match (request.action(), is_full(&context)?) {
@@ -63,7 +64,8 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
 
 fn is_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
-    // The write that would reach the quota is refused, so a little is always left.
+    // Count the store as full within 1% of the quota: a write that would exceed the quota is
+    // refused, so the quota is rarely reached exactly.
     Ok(quota.may_exceed(quota.bytes_max / 100) || !context.serving()?.handle.status().disk_has_room)
 }
 

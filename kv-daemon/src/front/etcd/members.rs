@@ -1,5 +1,5 @@
-//! Lists and changes the members of the cluster. A change is a request to `/cluster` of the leader, as
-//! when a follower forwards one, so the same rules apply.
+//! Lists and changes the members of the cluster. Each change is sent as an HTTP request to the
+//! leader's `/cluster` endpoints, so the rules of the HTTP API apply.
 
 use std::sync::Arc;
 
@@ -103,14 +103,15 @@ fn address(urls: &[String]) -> Result<String, Status> {
     Ok(url.parse::<ServerUrl>().map_err(|_| Status::INVALID_URLS)?.authority().to_owned())
 }
 
-/// Sends a request to the leader, and returns its answer. `target` ends where the next parameter begins.
+/// Sends a request to the leader, and returns its answer. `target` must end in `?` or `&`, because
+/// a query parameter is appended.
 async fn change(
     context: &Context,
     method: Method,
     target: &str,
     body: Option<Value>,
 ) -> Result<Value, Status> {
-    // Each change opens a connection.
+    // Limit concurrent changes, because each change opens a connection.
     let _turn = context.allowance.slow_calls.acquire().await;
     let status = context.serving()?.handle.status();
     let leader = status.leader().and_then(|id| status.core.membership.member(id));
@@ -132,10 +133,12 @@ async fn change(
         .unwrap_or("the leader refuses nodes without --peer-cert")
         .to_owned();
     match answer.status {
-        // The member is not removed yet, so it must not be stopped.
+        // The removal is still in progress. Reporting success could make the operator stop the
+        // member too early.
         StatusCode::ACCEPTED if is_removal => Err(Status::TIMED_OUT),
         code if code.is_success() => {
-            // Waits until this node knows the change. That fails if it is the one that was removed.
+            // Wait until this node has applied the change. Ignore an error: the read fails if this
+            // node is the removed member.
             let _ = context.view(ReadLevel::Linearizable).await;
             Ok(json)
         }

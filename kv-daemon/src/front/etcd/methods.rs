@@ -24,14 +24,15 @@ pub struct Method {
     pub name: &'static str,
     /// The path for JSON, after `/v3/`.
     path: &'static str,
-    /// What a token needs. The handler checks the keys. `None`: no token is needed.
+    /// The role that the token must have; `None` if no token is needed. Access to individual keys
+    /// is checked by the handler.
     pub role: Option<Role>,
-    /// Whether it can have several responses.
+    /// Whether a call can have several responses.
     pub is_stream: bool,
     pub handler: Handler,
 }
 
-/// They are searched in this order, so the most frequent ones come first.
+/// The table is searched linearly, so the most frequent methods come first.
 static METHODS: &[Method] = &[
     unary("KV/Range", "kv/range", Some(Read), |it| it.answer(keys::range)),
     unary("KV/Put", "kv/put", Some(Write), |it| it.answer(keys::put)),
@@ -114,7 +115,7 @@ impl Method {
         if self.name.starts_with("KV/") { KV_REQUEST_BYTES_MAX } else { OTHER_REQUEST_BYTES_MAX }
     }
 
-    /// Whether its responses go on after the last request.
+    /// Whether the method keeps sending responses after the last request.
     pub fn is_endless(&self) -> bool {
         self.path == "watch"
     }
@@ -124,7 +125,8 @@ fn unknown(code: Code) -> Status {
     Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists those that it does")
 }
 
-/// The password of a name is its token. So the answer is valid on every node, and does not expire.
+/// etcd's login. A user's password is that user's token, and is returned unchanged. So the returned
+/// token is valid on every node, and does not expire.
 async fn authenticate(
     context: Arc<Context>,
     request: AuthenticateRequest,

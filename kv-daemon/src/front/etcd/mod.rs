@@ -1,12 +1,12 @@
 //! The API of etcd, version 3 (`docs/etcd.md`). It translates to requests of `kv-service`.
 //!
 //! ```text
-//! grpc, gateway    make a call from a stream of HTTP/2, or from a request with JSON
+//! grpc, gateway    turn an HTTP/2 stream or a JSON request into a call
 //! methods          finds the handler of the call
 //! call             receives its requests and sends its responses
 //! context          checks the token; gives a handler the node, and the memory of the connection
 //! keys, transaction, watch, leases, members, maintenance    the handlers
-//! convert          keys, ranges and records
+//! convert          converts keys, ranges and records
 //! errors           gives each failure the code and the text that etcd has for it
 //! ```
 

@@ -1,7 +1,8 @@
-//! Translates a transaction of etcd to one of the store, and its results back.
+//! Translates an etcd transaction to a store transaction, and translates the results back.
 //!
-//! One operation of etcd can be several of the store: a put with `prev_kv` and a lease is a get, a put
-//! and an expiry. So the translation also records a [`Layout`], by which the results are read.
+//! One etcd operation can become several store operations: a put with `prev_kv` and a lease becomes
+//! a get, a put and an expiry. So the translation also records a [`Layout`], which says how to
+//! combine their results.
 
 use std::sync::Arc;
 use std::vec;
@@ -24,10 +25,10 @@ use kv_service::request::{Answer, Expiry, Listed, OperationResult, Record};
 use kv_service::store::command::{Command, Compare, DEPTH_MAX, Field, Operation, Relation, Test};
 use kv_service::store::query::Query;
 
-/// About the memory of a compare or an operation, in all its forms together.
+/// The approximate memory of a compare or an operation, summed over all its representations.
 const OPERATION_BYTES: usize = 512;
 
-/// What the results of an operation of etcd consist of.
+/// Which store results make up the response to one etcd operation.
 enum Layout {
     Get { key: Bytes },
     Query,
@@ -52,7 +53,7 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translated.await?;
-    // A transaction that only reads is executed by the thread that asks.
+    // A read-only transaction runs on the calling thread, so move it to the background.
     let (this, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
     let executed = context.in_background_if(is_slow, async move {
         let Answer::Transaction(result) = this.ask(request).await? else { return Err(internal()) };
@@ -94,7 +95,7 @@ fn operation(
     depth: usize,
     out: &mut Vec<Operation>,
 ) -> Result<Layout, Status> {
-    // This is the error of etcd for an operation without a request.
+    // etcd also answers "key not found" to an operation without a request.
     Ok(match operation.request.ok_or(Status::KEY_NOT_FOUND)? {
         Op::RequestRange(range) if convert::is_plain_get(&range) => {
             out.push(Operation::Get(convert::key(&range.key)?));
@@ -138,7 +139,8 @@ fn put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout, Status> 
         false => Operation::Put { key: key.clone(), value },
     });
     let expiry = match lease {
-        // A rewrite would keep the lease.
+        // `Rewrite` keeps the old lease, so remove the lease explicitly unless `ignore_lease` is
+        // set.
         0 => (ignore_value && !ignore_lease).then_some(Expiry::Never),
         id => Some(Expiry::WithLease { id: id as u64 }),
     };
@@ -157,7 +159,7 @@ fn compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
         CompareResult::NotEqual => Relation::NotEqual,
     };
     let target = CompareTarget::try_from(compare.target).map_err(Status::invalid)?;
-    // What does not fit the target counts as missing, and so as 0 or empty.
+    // An operand whose type does not match `target` counts as missing, that is, as 0 or empty.
     let (number, value) = match (target, compare.target_union) {
         (Version, Some(TargetUnion::Version(number)))
         | (Create, Some(TargetUnion::CreateRevision(number)))
@@ -173,7 +175,8 @@ fn compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
         Mod => Field::ModRevision,
         Lease => Field::Lease,
     };
-    // The numbers of the store have no sign: all are greater than a negative one, and none is less.
+    // The store's numbers are unsigned. With a negative operand, `>` becomes a test that is always
+    // true, and `<` a test that is always false.
     let test = match relation {
         Relation::Greater if number < 0 => Test::Number(field, Relation::Less, u64::MAX),
         Relation::Less if number < 0 => Test::Number(field, Relation::Less, 0),
@@ -191,7 +194,7 @@ struct Results {
     rest: vec::IntoIter<OperationResult>,
     /// The revision after the results that were taken so far.
     revision: u64,
-    /// The revision after all of them.
+    /// The revision after the whole transaction.
     last_revision: u64,
 }
 

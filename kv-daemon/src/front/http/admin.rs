@@ -1,5 +1,5 @@
 //! Handlers for operators and monitoring: health, readiness, the leader, metrics, and taking a
-//! snapshot. `observe/` makes the contents.
+//! snapshot. The response bodies are mostly built in `observe/`.
 
 use std::time::Instant;
 
@@ -21,7 +21,8 @@ pub async fn health(mut context: RequestContext<'_>) -> Result<Response, Refused
     Ok(reply::json(status, &health, context.pretty))
 }
 
-/// `GET /livez`: does not depend on a quorum; otherwise a partition would restart every node.
+/// `GET /livez`: the liveness probe. It does not depend on a quorum, because a network partition
+/// would then make an orchestrator restart every node.
 pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     Ok(match status::fatal_failure(context.node) {

@@ -1,5 +1,5 @@
 //! `/api/v1/kv`: keys with base64 values in JSON, as older programs expect them. All other paths
-//! below `/api/v1` work as without that prefix ([`super::routes::find`]).
+//! below `/api/v1` behave like the same path without the prefix ([`super::routes::find`]).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -59,7 +59,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(reply::json(status, &json, context.pretty))
 }
 
-/// Reads the value from the body of a `PUT` of this key.
+/// Extracts the value from the JSON body of a `PUT`. A key named in the body must equal `key`.
 fn value_of(json: &[u8], key: &[u8]) -> Result<Bytes, Refused> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]

@@ -63,7 +63,7 @@ pub fn refuse(headers: &HeaderMap) -> Result<(), BadParam> {
     }
 }
 
-/// Whether a key at this revision matches (`None`: the key does not exist).
+/// Whether a key's `revision` matches `wanted`. `revision` is `None` if the key does not exist.
 pub fn matches(wanted: &RevisionMatch, revision: Option<u64>) -> bool {
     match (wanted, revision) {
         (_, None) => false,

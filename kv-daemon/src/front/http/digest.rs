@@ -1,8 +1,9 @@
-//! `/cluster/digest`: digests of the stores of all nodes after the same entry of the log. They show
-//! whether all nodes have the same data.
+//! `/cluster/digest`: a hash of each node's store, taken at the same log index. Comparing the
+//! digests shows whether all nodes have the same data.
 //!
-//! `POST` adds an entry that makes every node keep a view of its store. `GET ?index=` returns the
-//! digest of this view, once. `kv check consistency` compares the digests.
+//! `POST` appends a log entry that makes every node keep a checkpoint (a read-only copy of its
+//! store). `GET ?index=` returns the digest of that checkpoint and discards the checkpoint.
+//! `kv check consistency` compares the digests.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use kv_service::store::LogCommand;
 use raft_core::proposals::Outcome;
 use raft_core::types::Index;
 
-/// How often this node checks whether it has applied the entry.
+/// How often `show` checks whether this node has applied the checkpoint entry.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// `POST /cluster/digest`

@@ -1,5 +1,5 @@
 //! Passes each request from warp to the handler that [`routes`] finds, and does the work common to
-//! all requests: access control, shared parameters and headers, refused methods, and metrics.
+//! all requests: access control, shared parameters and headers, unsupported methods, and metrics.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -63,7 +63,8 @@ async fn answer<'a>(
         Err(refused) => Err(refused),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
-        // A problem without an outcome arose before the write was proposed.
+        // Tell the client whether a failed write was applied. Unless it is an internal error, a
+        // problem without an outcome arose before the write was proposed.
         let may_write = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
         if may_write && found.is_some_and(|(route, _)| route.accesses_keys) {
             let is_bug = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
@@ -89,7 +90,8 @@ struct IncomingRequest<'a> {
     path: &'a str,
     query: &'a str,
     headers: &'a HeaderMap,
-    /// `None`: a frequent request that needs no check.
+    /// Who sent the request. To save time, `connection/accept.rs` leaves this `None` for frequent
+    /// requests that need no access check.
     caller: Option<Caller>,
     body: Pin<&'a mut BodyStream<'a>>,
     start: Instant,
@@ -143,8 +145,8 @@ fn dispatch<'a>(
     Ok(handler(context))
 }
 
-/// Refuses a request that its sender may not send. Sets `client` if the request needs a token. Its
-/// handler then checks the keys.
+/// Refuses the request if the caller lacks the `needed` permission. If the request needs a token,
+/// stores the token's rights in `client`, so that the handler can check access to the keys.
 fn authorize(
     api: &HttpApi,
     needed: Needed,
@@ -163,7 +165,7 @@ fn authorize(
     Ok(client.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
 }
 
-/// Whether a request needs an administrator, or deletes a range of keys.
+/// Whether a request is written to the audit log: it needs the admin role, or deletes a key range.
 fn is_audited(route: &Route, method: &Method) -> bool {
     route.needed(method.as_str()) == Needed::Role(Role::Admin)
         || (*method == Method::DELETE && route.path == "/kv")
@@ -205,7 +207,7 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
 
 /// The headers that every response carries.
 fn add_headers(api: &HttpApi, headers: &mut HeaderMap) {
-    // With so few headers this is faster than hashing the name.
+    // With so few headers, a linear search is faster than a hash lookup.
     if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
@@ -220,7 +222,8 @@ mod tests {
     use super::super::keys;
     use super::*;
 
-    /// hyper and warp move the future of a request several times, and allocate each future once.
+    /// The futures of a request must stay small, because each one is allocated on the heap, and
+    /// hyper and warp move them several times.
     #[test]
     fn the_futures_of_a_request_are_small() {
         fn size_of_answer<F>(_: fn(RequestContext<'static>) -> F) -> usize {

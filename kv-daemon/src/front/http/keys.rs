@@ -1,5 +1,5 @@
-//! Handlers of `/kv/{key}`: they convert an HTTP request to a [`Request`] of `kv-service`, and its
-//! answer to a response.
+//! Handlers of `/kv/{key}`: they convert an HTTP request to a [`Request`] of `kv-service`, and the
+//! `Answer` to an HTTP response.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -27,8 +27,8 @@ use kv_service::request::{
 use kv_service::store::command::{Command, Operation};
 use kv_service::units::parse_duration;
 
-/// Larger values are not written on the thread of their connection: copying 64 MiB takes a tenth of
-/// a second or more.
+/// Values above this size are written on a background thread, not on the connection's thread:
+/// copying 64 MiB takes a tenth of a second or more.
 pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFER: HeaderName = HeaderName::from_static("prefer");
@@ -99,8 +99,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(response)
 }
 
-/// Asks the node on a thread that serves no connections, for requests that take long: reads of an
-/// old revision, which undo all changes since then, and writes of large values.
+/// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: reads of
+/// an old revision, which undo all changes since then, and writes of large values.
 pub fn ask_in_background(
     context: &RequestContext<'_>,
     request: Request,
@@ -201,8 +201,8 @@ pub fn parse_ttl(text: &str) -> Result<u64, Refused> {
     ttl_ms.ok_or_else(|| bad_param("a time to live is 1 second to 10 years".to_owned()))
 }
 
-/// A put or delete with `?prev`, `?ttl` or `?lease`: a transaction that also reads the key first, or
-/// sets its expiry afterwards.
+/// Runs a put or delete with `?prev`, `?ttl` or `?lease` as a transaction, which reads the key
+/// before the write (`?prev`) or sets the key's expiry after the write (`?ttl`, `?lease`).
 async fn write_by_transaction(
     context: RequestContext<'_>,
     request: Request,
@@ -271,7 +271,7 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
     let stale = match (named.as_deref(), stale, consistent) {
         (None, false, _) => false,
         (None, true, false) => true,
-        // A linearizable read is at least as good as a lease read.
+        // Weaker levels such as `lease` are served as linearizable reads, which satisfy them too.
         (Some("linearizable" | "strong" | "l" | "lease" | "weak" | "default"), false, _) => false,
         (Some("stale" | "none" | "s"), _, false) => true,
         (Some(other), false, false) => {
@@ -316,15 +316,15 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
     }
 }
 
-/// Whether there is `Prefer: return=minimal` (RFC 7240). Other preferences are ignored, as the RFC
-/// says.
+/// Whether the request has `Prefer: return=minimal` (RFC 7240). Other preferences are ignored, as
+/// the RFC says.
 fn wants_minimal(headers: &HeaderMap) -> bool {
     let is_minimal =
         |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case("return=minimal"));
     headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(is_minimal))
 }
 
-/// Whether the client accepts this type by name.
+/// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
 pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
     headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).any(|value| {
         value.split(',').any(|one| one.split(';').next().is_some_and(|kind| kind.trim() == wanted))
@@ -332,8 +332,7 @@ pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
 }
 
 /// The body of the answer to a PUT: `{"key","revision","version","created"}`. It is the most
-/// frequent body by far and is written by hand, which takes a fifth of the time that a serializer
-/// does.
+/// frequent body by far and is formatted by hand, which is five times faster than using serde.
 fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool) -> Vec<u8> {
     // Printable ASCII, without the two characters that have to be escaped.
     let is_plain = key.iter().fold(true, |all, byte| {

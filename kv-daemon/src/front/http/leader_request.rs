@@ -20,10 +20,10 @@ use kv_service::request::{Failure, Outcome, Reason};
 pub struct LeaderRequest<'a> {
     pub method: Method,
     pub path: &'a str,
-    /// A parameter without a value.
+    /// A query parameter without a value, to append to the forwarded URL.
     pub flag: Option<&'a str>,
     pub body: Bytes,
-    /// How often it was forwarded. Only the first node forwards it.
+    /// How many times the request has been forwarded. It is forwarded only if this is 0.
     pub hops: u8,
     pub deadline: Instant,
 }
@@ -62,7 +62,8 @@ impl LeaderRequest<'_> {
         }
     }
 
-    /// `None` if the node at this address cannot be reached, so that nothing was sent.
+    /// Sends the request to `address`. Returns `None` if that node is unreachable and nothing was
+    /// sent.
     async fn send_to(
         &self,
         address: &str,
@@ -72,7 +73,8 @@ impl LeaderRequest<'_> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let flag = self.flag.map(|flag| format!("&{flag}")).unwrap_or_default();
         let target = format!("{}?timeout={}ms{flag}", self.path, left.as_millis().max(1));
-        // The leader answers at the deadline, and may know more than this node.
+        // Wait a little past the deadline: the leader answers at the deadline, and may know whether
+        // the change was applied.
         let timeout = left + FORWARD_SLACK;
         let (method, body) = (self.method.clone(), self.body.clone());
         let mut forwarded = HeaderMap::from_iter([(FORWARDED.clone(), HeaderValue::from(1))]);
@@ -90,7 +92,7 @@ impl LeaderRequest<'_> {
     }
 }
 
-/// The response to the client, from the answer of the leader.
+/// Converts the leader's answer to a response for the client.
 fn response(NodeAnswer { status, body }: NodeAnswer) -> Response {
     if body.is_empty() {
         return reply::empty(status);
@@ -99,7 +101,8 @@ fn response(NodeAnswer { status, body }: NodeAnswer) -> Response {
     reply::with_type(status, content_type, body)
 }
 
-/// The leader was lost while it changed the members. [`Reason::LeaderLost`] has texts about keys.
+/// The error for losing the leader during a membership change. [`Reason::LeaderLost`] does not fit,
+/// because its message talks about keys.
 pub fn leader_lost(outcome: Outcome) -> Refused {
     let (title, detail) = match outcome {
         Outcome::NotApplied => ("the leader was lost before the change", "Nothing was changed."),
@@ -113,7 +116,7 @@ pub fn leader_lost(outcome: Outcome) -> Refused {
     Box::new(Problem { outcome: Some(outcome), ..*problem })
 }
 
-/// Nothing was changed, for this reason.
+/// An error with this reason that also tells the client that nothing was changed.
 pub fn not_applied(reason: Reason) -> Refused {
     Failure { reason, outcome: Some(Outcome::NotApplied) }.into()
 }
@@ -124,7 +127,8 @@ mod tests {
 
     use super::*;
 
-    /// Problems were called `application/json`, unlike those of this node.
+    /// Regression: errors relayed from the leader used to have the content type `application/json`
+    /// instead of `application/problem+json`.
     #[test]
     fn a_problem_of_the_leader_keeps_its_content_type() {
         for (status, content_type) in

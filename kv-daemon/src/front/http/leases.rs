@@ -13,7 +13,7 @@ use kv_client::json::lease::{GrantRequest, LeaseJson};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 
-/// The longest body.
+/// The size limit for the body of `POST /leases`.
 const BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// `POST /leases`
@@ -35,7 +35,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let Answer::Leases(ids) = ask(context, LeaseAction::List { after }).await? else {
         return Err(internal());
     };
-    // With `?after=`, this continues the list.
+    // The client passes `next` as `?after=` to get the next page.
     let next = ids.last().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
     Ok(reply::json(StatusCode::OK, &json!({ "leases": ids, "next": next }), pretty))
 }
@@ -69,14 +69,14 @@ async fn info(context: RequestContext<'_>, action: LeaseAction) -> Result<Respon
     let (pretty, access) = (context.pretty, context.access.clone());
     let Answer::Lease(mut info) = ask(context, action).await? else { return Err(internal()) };
     if let Some(access) = access {
-        // A lease may have keys of other clients.
+        // A lease may have keys of other clients. Hide the keys that this client may not read.
         info.keys.retain(|key| access.check_range(&KeyRange::of_key(key)).is_ok());
     }
     Ok(reply::json(StatusCode::OK, &LeaseJson::from(info), pretty))
 }
 
 async fn ask(mut context: RequestContext<'_>, action: LeaseAction) -> Result<Answer, Refused> {
-    // If several clusters share a shard map, the key says which of them has the lease.
+    // If several clusters share a shard map, `?key=` selects the cluster that has the lease.
     let key = context.params.take("key").map(|key| Bytes::from(key.into_owned()));
     context.refuse_more_params_or_conditions()?;
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);

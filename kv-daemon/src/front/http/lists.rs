@@ -1,4 +1,5 @@
-//! Handlers of `/kv`: pages of keys in order, as folders or as lines, and the deletion of a range.
+//! Handlers of `/kv`: list keys in order (in pages, grouped into folders, or streamed as NDJSON),
+//! and delete a range of keys.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use kv_service::store::folders::FolderPage;
 
 static LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-/// How many lines are made at a time.
+/// How many NDJSON lines are produced before yielding to other tasks.
 const LINES_PER_STEP: u32 = 1000;
 
 /// `GET /kv`: a page of the keys in order, of this cluster or, with `?scatter`, of all clusters.
@@ -121,7 +122,8 @@ async fn lines(
     limit: Option<u64>,
     level: ReadLevel,
 ) -> Result<Response, Refused> {
-    // The view keeps deleted values in memory until the last line is sent.
+    // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
+    // keeps deleted values in memory until the last line is sent.
     let permit = Arc::clone(&context.api.long_reads).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
@@ -136,7 +138,7 @@ async fn lines(
         for (key, record) in &page.items {
             let with_value = query.shape == ListShape::Items;
             let item = ItemJson { key: Some(key), record, with_value };
-            serde_json::to_writer(&mut text, &item).expect("a buffer in memory takes everything");
+            serde_json::to_writer(&mut text, &item).expect("writing to a Vec cannot fail");
             text.push(b'\n');
         }
         let left = left - page.count;
@@ -189,7 +191,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
     Ok(response)
 }
 
-/// The slots of this cluster; `None` if it has all keys.
+/// This cluster's part of the shard map; `None` if no other cluster shares the keys.
 fn shared_ownership(node: &KvNode) -> Option<Arc<Ownership>> {
     let ownership = node.serving()?.store.ownership()?;
     (1 < ownership.shard_map().members().len()).then_some(ownership)
@@ -207,7 +209,8 @@ pub fn key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, Refused> 
     Ok(KeyRange { start, end }.intersection(KeyRange::with_prefix(&prefix)))
 }
 
-/// `limit` is the parameter; `None` for lines of JSON, for which it has no maximum.
+/// Builds the query from the parameters. `limit` is the value of `?limit=`. For NDJSON, the caller
+/// passes `None` and applies the limit itself, because `LIST_ITEMS_MAX` does not apply.
 fn list_query(context: &mut RequestContext<'_>, limit: Option<u64>) -> Result<ListQuery, Refused> {
     let range = key_range(context)?;
     let params = &mut context.params;

@@ -1,4 +1,4 @@
-//! What the HTTP API counts. Counting is one relaxed atomic addition.
+//! Request metrics of the HTTP API. Updating a counter is one relaxed atomic addition.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(metrics.inflight(), 0);
     }
 
-    /// Requests without a valid token were once counted as internal errors.
+    /// Regression: requests without a valid token used to be counted as status 500.
     #[test]
     fn all_our_codes_and_methods_have_their_own_counts() {
         assert!(CODES.is_sorted());

@@ -1,5 +1,5 @@
-//! `GET /openapi.json`: the table of routes in the format of OpenAPI 3.1, for tools that make
-//! clients or show the API.
+//! `GET /openapi.json`: the table of routes in the format of OpenAPI 3.1, for tools that generate
+//! clients or API documentation.
 
 use serde_json::{Map, Value, json};
 use warp::http::StatusCode;
@@ -14,7 +14,7 @@ type Params = (&'static str, &'static str, &'static [(&'static str, &'static str
 const KEY_OF_LEASE: (&str, &str) =
     ("key", "if several clusters share a shard map: a key of the cluster that has the lease");
 
-/// The query parameters of the requests for keys, besides those of every request.
+/// The query parameters of the requests for keys, besides the common `timeout` and `pretty`.
 const PARAMS: [Params; 12] = [
     (
         "/kv/{key}",
@@ -101,7 +101,8 @@ pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refuse
 fn document() -> Value {
     let mut paths: Map<String, Value> =
         ROUTES.iter().map(|route| (route.path.to_owned(), path_item(route))).collect();
-    // Only this path has something after its variable, which the table of routes cannot express.
+    // Move the lease renewal to its real path. The route table cannot express a path that continues
+    // after its variable, as `/leases/{id}/keepalive` does.
     if let Some(renewal) =
         paths.get_mut("/leases/{id}").and_then(|it| it.as_object_mut()?.remove("post"))
     {

@@ -1,5 +1,5 @@
-//! Builds responses: values, text, JSON, and problems as `problem+json` (RFC 9457). `problem_of` is
-//! the table that gives each reason of a failure its status code.
+//! Builds responses: values, text, JSON, and problems as `problem+json` (RFC 9457). `problem_of`
+//! maps each failure `Reason` to its status code.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, Reason};
 pub static JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub static PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 static TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-/// Raw bytes: values, and what clusters send to each other.
+/// Raw bytes: values, and messages between clusters.
 pub static BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 pub static PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
@@ -53,7 +53,7 @@ pub struct Problem {
     pub more: Option<Value>,
 }
 
-/// The state of the node that each problem contains.
+/// Information about this node that is included in every problem response.
 #[derive(Clone, Debug, Default)]
 pub struct ProblemContext {
     pub node: String,
@@ -148,7 +148,7 @@ impl Problem {
         Box::new(Problem { current, revision: Some(revision), ..*problem })
     }
 
-    /// Responses that clients have not read yet use all the memory reserved for them.
+    /// 429: the memory budget for responses is used up by responses that clients have not read yet.
     pub fn too_many_responses() -> Box<Problem> {
         Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -414,7 +414,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
     }
 }
 
-/// When to try again, if nothing more is known.
+/// The default delay after which a client should retry.
 const SOON: Duration = Duration::from_millis(500);
 
 /// 503: the same request may succeed soon.
@@ -495,7 +495,7 @@ impl From<KeyFault> for Box<Problem> {
     }
 }
 
-/// The text with a capital letter and a full stop.
+/// Turns `text` into a sentence: capitalizes the first letter and adds a missing full stop.
 pub fn sentence(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().map(char::to_uppercase);
@@ -536,7 +536,8 @@ pub fn with_type(
 mod tests {
     use super::*;
 
-    /// Clients rely on these codes. The outcome is passed on unchanged.
+    /// Checks the status and kind of each reason, which clients rely on, and that the outcome is
+    /// passed on unchanged.
     #[test]
     fn each_reason_has_its_status() {
         let (cluster, why) = (MemberId::new("b").unwrap(), "x".to_owned());
@@ -575,7 +576,7 @@ mod tests {
             (Reason::NoKey, 400, "invalid"),
             (Reason::DuplicateKey { key: "a".into() }, 400, "invalid"),
         ];
-        // The error for an unknown reason lists all reasons, so none can be forgotten here.
+        // Check that `rows` is complete. serde's error for an unknown variant lists all variants.
         let error = serde_json::from_str::<Reason>("\"?\"").unwrap_err().to_string();
         let (_, names) = error.split_once("expected one of ").expect("the names of all reasons");
         for name in names.split('`').skip(1).step_by(2) {

@@ -1,5 +1,5 @@
-//! What every handler gets: the parsed request, and the state that all requests share. Independent
-//! of endpoints.
+//! The input of every handler: the parsed request, and the state that all requests share. Nothing
+//! in this file is specific to one endpoint.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,17 +25,17 @@ use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
 
-/// What a handler returns instead of a response. Boxed, because it is large and rare.
+/// The error type of handlers. Boxed, because it is large and rare.
 pub type Refused = Box<Problem>;
 
-/// How many lists as lines may be sent at a time.
+/// How many key listings may be streamed as NDJSON at a time.
 const LONG_READS_MAX: usize = 4;
 
 /// The state that all requests of this API share.
 pub struct HttpApi {
     pub shared: Arc<Shared>,
-    /// Limits lists as lines. Each holds a view of the store, which keeps deleted values in memory until
-    /// everything is sent.
+    /// Limits the key listings streamed as NDJSON. Each holds a read-only copy of the store, which
+    /// keeps deleted values in memory until everything is sent.
     pub long_reads: Arc<Semaphore>,
     /// Requests by route, method and status.
     pub metrics: HttpMetrics,
@@ -47,8 +47,8 @@ pub struct RequestContext<'a> {
     pub api: &'a Arc<HttpApi>,
     pub node: &'a KvNode,
     pub headers: &'a HeaderMap,
-    /// Whether the request has only common headers, such as `Host`. The frequent handlers then skip
-    /// the lookups of all others.
+    /// Whether the request has only common headers, such as `Host`. The most used handlers then
+    /// skip looking up any other header.
     pub has_only_common_headers: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
@@ -58,7 +58,7 @@ pub struct RequestContext<'a> {
     pub deadline: Instant,
     /// Whether JSON is to be indented.
     pub pretty: bool,
-    /// What the client may do; `None`: everything.
+    /// The client's permissions; `None` if the client is not restricted.
     pub access: Option<Arc<Access>>,
     /// The body; read it with [`RequestContext::body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
@@ -84,7 +84,8 @@ impl<'a> RequestContext<'a> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check(request)?))
     }
 
-    /// Refuses to read or write a key that the client may not use, before its value is read.
+    /// Refuses the request unless the client has the `needed` role and may use `key`. Unlike
+    /// `allow`, this can be called before the request body is read.
     pub fn allow_key(&self, key: &Bytes, needed: Role) -> Result<(), Refused> {
         let Some(access) = &self.access else { return Ok(()) };
         access.check_role(needed)?;
@@ -102,7 +103,8 @@ impl<'a> RequestContext<'a> {
         serving.map_err(|reason| Failure::without_outcome(reason).into())
     }
 
-    /// The same for a request that changes the cluster: if it is refused here, nothing was changed.
+    /// Like `serving`, for a request that changes the cluster: the error also tells the client that
+    /// nothing was changed.
     pub fn serving_for_change(&self) -> Result<&'a Serving, Refused> {
         let serving = self.node.require_serving();
         serving.map_err(|reason| Failure { reason, outcome: Some(Outcome::NotApplied) }.into())
@@ -120,8 +122,8 @@ impl<'a> RequestContext<'a> {
         condition::refuse(self.headers)
     }
 
-    /// Reads the body. The time this takes is added to the deadline, because `body_timeout` already
-    /// limits it.
+    /// Reads the body. The deadline is extended by the time spent reading, because the upload has
+    /// its own limit, `body_timeout`.
     pub async fn body(&mut self, bytes_max: u64) -> Result<Body, Refused> {
         let read = body::read(
             self.body_stream.as_mut(),
@@ -131,13 +133,14 @@ impl<'a> RequestContext<'a> {
             &self.api.shared.body_budget,
         );
         let body = read.await?;
-        // A body can take hours to arrive.
+        // Check the token again: a body can take hours to arrive, and the token may be revoked.
         self.api.shared.check_token(self.access.as_deref())?;
         self.deadline += body.took;
         Ok(body)
     }
 
-    /// How often the request was forwarded, and the epoch of the client's shard map, if it has one.
+    /// How many times the request was forwarded, and the epoch of the client's shard map, if it has
+    /// one.
     pub fn origin(&self) -> Result<RequestOrigin, Refused> {
         if self.has_only_common_headers {
             return Ok(RequestOrigin::default());
@@ -148,7 +151,7 @@ impl<'a> RequestContext<'a> {
         })
     }
 
-    /// The retry key that `Idempotency-Key` stands for.
+    /// The key by which the store recognizes a repeated write, derived from `Idempotency-Key`.
     pub fn retry_key(&self) -> Result<Option<Bytes>, Refused> {
         let key = self.headers.get(&IDEMPOTENCY_KEY);
         match key.map(HeaderValue::as_bytes) {
@@ -179,7 +182,7 @@ pub fn has_only_common_headers(headers: &HeaderMap) -> bool {
     headers.keys().all(|name| COMMON.contains(name))
 }
 
-/// A parameter or header that cannot be read; the text is a sentence without its full stop.
+/// 400, for an invalid parameter or header. `fault` is a sentence without its full stop.
 pub fn bad_param(fault: String) -> Refused {
     BadParam(fault).into()
 }

@@ -19,8 +19,8 @@ use super::{
 use crate::front::access::Role;
 use crate::observe::status;
 
-/// What a handler returns. Boxed, so that the future of a request is small and all handlers have
-/// one type.
+/// The future that a handler returns. Boxed, so that the future of a request is small and all
+/// handlers have one type.
 pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Result<Response, Refused>> + Send + 'a>>;
 
 type Handler = for<'a> fn(RequestContext<'a>) -> ResponseFuture<'a>;
@@ -38,32 +38,33 @@ pub struct Route {
     pub about: &'static str,
     /// The timeout of requests without `?timeout=`.
     pub timeout: Duration,
-    /// Whether it reads or writes keys. A stopping node refuses new requests for such routes.
+    /// Whether the route reads or writes keys. A stopping node refuses new requests for such
+    /// routes.
     pub accesses_keys: bool,
-    /// Who may use it.
+    /// Who may use the route.
     users: Users,
 }
 
 /// Who may use a route, if clients need a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Users {
-    /// Everybody, also without a token.
+    /// Everybody, even without a token.
     Everybody,
-    /// Every client. The handler checks whether it may read or write these keys.
+    /// Every client. The handler checks whether the client may use the requested keys.
     Clients,
-    /// Every client may read it, and admins may change it.
+    /// Every client may use GET, HEAD and OPTIONS. Other methods need the admin role.
     Readers,
     Admins,
     /// Only other nodes.
     Nodes,
 }
 
-/// What a request needs.
+/// The authorization that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needed {
     Nothing,
     Role(Role),
-    /// It has to come from another node.
+    /// The request must come from another node.
     Node,
 }
 
@@ -163,7 +164,7 @@ pub static ROUTES: &[Route] = &[
         "to compare the data of all nodes",
         &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
     )
-    // A digest can be fetched only once.
+    // Even GET is only for admins, because fetching a digest discards it.
     .users(Users::Admins)
     .timeout(Duration::from_secs(30)),
     Route::new(
@@ -238,11 +239,12 @@ pub static ROUTES: &[Route] = &[
         .users(Users::Everybody),
 ];
 
-/// The route of a path without its query, and the part that matches `{...}`, still percent-encoded.
+/// Finds the route for `path` (without a query string). Also returns the part of the path that
+/// matches `{...}`, still percent-encoded.
 pub fn find(path: &str) -> Option<(&'static Route, &str)> {
     let path = if path.is_empty() { "/" } else { path };
     let found = find_exactly(path);
-    // Below `/api/v1`, only keys have routes of their own. All other paths work as without it.
+    // Below `/api/v1`, only keys have routes of their own. For other paths, the prefix is ignored.
     found.or_else(|| {
         path.strip_prefix("/api/v1").filter(|rest| rest.len() > 1).and_then(find_exactly)
     })
@@ -296,7 +298,7 @@ impl Route {
         Route { timeout, ..self }
     }
 
-    /// What a request with this method needs.
+    /// The authorization that a request with this method needs.
     pub fn needed(&self, method: &str) -> Needed {
         match self.users {
             Users::Everybody => Needed::Nothing,
@@ -309,7 +311,7 @@ impl Route {
         }
     }
 
-    /// The methods it has handlers for.
+    /// The methods that this route has handlers for.
     pub fn methods(&self) -> impl Iterator<Item = &'static str> {
         self.methods.iter().map(|(method, _)| *method)
     }
@@ -320,7 +322,7 @@ impl Route {
         self.methods.iter().find(|(name, _)| *name == method).map(|(_, handler)| *handler)
     }
 
-    /// The methods it answers, as the header `Allow` lists them.
+    /// The methods that this route accepts, as the header `Allow` lists them.
     pub fn allow(&self) -> HeaderValue {
         let mut allow = String::new();
         for (method, _) in self.methods {

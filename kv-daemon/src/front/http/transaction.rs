@@ -17,14 +17,14 @@ use kv_client::json::transaction_result::ResultJson;
 use kv_service::request::Answer;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
-/// Larger transactions are not parsed on the thread of their connection: 1 MiB of JSON takes about
-/// 10 ms.
+/// Bodies above this size are parsed on a background thread, not on the connection's thread: 1 MiB
+/// of JSON takes about 10 ms.
 const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 
 pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);
-    // In JSON, base64 and escaped characters need more bytes than in the log.
+    // Double the limit, because base64 and escapes make the JSON larger than the log entry.
     let bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.body(bytes_max).await?;
     let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());

@@ -2,7 +2,7 @@
 //! `GET /kv/{key}?wait=`.
 //!
 //! The id of each event is its position in the history of the store. A client that reconnects sends
-//! the last one as `Last-Event-ID`, to any node, and continues without a gap.
+//! the last id it received as `Last-Event-ID`, to any node, and continues without a gap.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -32,8 +32,8 @@ use kv_service::store::command::routing_key;
 use kv_service::units::parse_duration;
 use kv_service::watch::Watch;
 
-/// How often a client without events is told the revision up to which there were none. Sending
-/// something also shows whether the connection still works.
+/// How often an idle watch sends a `progress` event with the revision it has reached. Sending also
+/// shows whether the connection still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How often a watch without events checks its token, and whether to report its progress.
@@ -42,7 +42,7 @@ const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest `?wait=`.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// How long an event waits for memory before it looks again.
+/// How long to wait before trying again to reserve memory for an event.
 const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -64,7 +64,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     if serving.handle.status().restoring {
         return Err(Failure::without_outcome(Reason::Restoring).into());
     }
-    refuse_elsewhere(serving, &range)?;
+    redirect_if_not_owner(serving, &range)?;
     let last_seen = context.headers.get(&LAST_EVENT_ID).map(|id| id.to_str().unwrap_or_default());
     let next = match (last_seen, from) {
         (Some(last_seen), _) => position_after(last_seen).ok_or_else(|| {
@@ -92,14 +92,14 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
         Some((Ok::<_, Infallible>(event), events))
     });
     let mut response = sse::reply(events).into_response();
-    // The client can continue from here if the connection breaks before the first event.
+    // The client can resume from this revision if the connection breaks before the first event.
     let begin = next.revision.saturating_sub(1);
     response.headers_mut().insert(&REVISION, HeaderValue::from(begin));
     Ok(response)
 }
 
 /// Waits until the key has changed after the revision `index`, but no longer than `wait`. The
-/// deadline of the request is moved by this time.
+/// deadline of the request is extended by the time spent waiting.
 pub async fn wait_for_change(
     context: &mut RequestContext<'_>,
     key: &[u8],
@@ -112,17 +112,18 @@ pub async fn wait_for_change(
     }
     let (range, begin) = (KeyRange::of_key(key), Instant::now());
     let serving = context.serving()?;
-    refuse_elsewhere(serving, &range)?;
+    redirect_if_not_owner(serving, &range)?;
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     let (record, now) = serving.store.get(key).unwrap_or_default();
     let after = match record {
         Some(record) if index < record.mod_revision => return Ok(()),
-        // It has not changed since then, even if older changes are forgotten.
+        // The key has not changed since `index`, so skip to the current revision. This works even
+        // if the history at `index` has been compacted.
         Some(_) => index.max(now),
         None => index,
     };
     let mut watch = Watch::from(range, EventId { revision: after.saturating_add(1), number: 0 });
-    // A position that is too old is a reason to answer at once.
+    // A read error (the position has been compacted) also ends the wait.
     while open.read(&mut watch, &serving.store).is_ok_and(|events| events.is_empty())
         && !open.has_ended()
     {
@@ -137,8 +138,8 @@ pub async fn wait_for_change(
     Ok(())
 }
 
-/// A watch is served by the cluster that owns the keys. It lasts too long to be forwarded.
-fn refuse_elsewhere(serving: &Serving, range: &KeyRange) -> Result<(), Refused> {
+/// Redirects the client if another cluster owns the keys. A watch lasts too long to be forwarded.
+fn redirect_if_not_owner(serving: &Serving, range: &KeyRange) -> Result<(), Refused> {
     let Some(ownership) = serving.store.ownership() else { return Ok(()) };
     let moved = routing_key(range).and_then(|key| ownership.redirect(key));
     match moved {
@@ -151,7 +152,7 @@ fn compacted(Compacted { oldest }: Compacted) -> Box<Problem> {
     Failure::without_outcome(Reason::Compacted { oldest }).into()
 }
 
-/// The events of one watch, while they are sent.
+/// The state of one watch's event stream.
 struct Events {
     api: Arc<HttpApi>,
     access: Option<Arc<Access>>,
@@ -160,16 +161,16 @@ struct Events {
     /// Events that were read and not sent yet.
     ready: VecDeque<Event>,
     with_previous: bool,
-    /// Whether the first message was made.
+    /// Whether `next` has been called yet.
     has_begun: bool,
-    /// The share of the last event in the memory for responses.
+    /// The memory reserved in the response budget for the most recent event.
     memory: Option<ReservedMemory>,
 }
 
 impl Events {
-    /// The next event, and the watch unless it has ended.
+    /// Returns the next event, together with `self` unless that event is the last.
     async fn next(mut self) -> Option<(sse::Event, Option<Events>)> {
-        // The connection has taken the event before this one.
+        // The connection has taken the previous event, so release that event's memory.
         self.memory = None;
         // The first message has the position from which a client can continue.
         if !std::mem::replace(&mut self.has_begun, true) && self.ready.is_empty() {
@@ -186,11 +187,11 @@ impl Events {
             let store = &self.open.node().serving()?.store;
             match self.open.read(&mut self.watch, store) {
                 Ok(events) if !events.is_empty() => self.ready = events.into(),
-                // Also while changes of other keys wake this watch again and again.
+                // Report progress even if changes to other keys keep waking this watch.
                 Ok(_) if progress_at <= Instant::now() => {
                     return Some((self.progress(), Some(self)));
                 }
-                // There may be more that it has not looked at.
+                // The watch has not reached the end of the history yet.
                 Ok(_) if self.watch.next().revision <= store.revision() => {
                     tokio::task::yield_now().await;
                 }
@@ -221,8 +222,8 @@ impl Events {
         sse::Event::default().id(event.id.to_string()).event(kind).data(data)
     }
 
-    /// Tells the client the revision up to which it has seen everything. It can continue from
-    /// there.
+    /// Tells the client the revision up to which it has seen everything. The client can resume from
+    /// that revision.
     fn progress(&self) -> sse::Event {
         let EventId { revision, number } = self.watch.next();
         let complete = revision.saturating_sub(1);

@@ -7,21 +7,21 @@ use std::sync::{PoisonError, RwLock};
 
 use raft_core::types::NodeId;
 
-/// The names of the nodes that this process has heard of, by the text of their ids.
+/// The names of the nodes that this process has heard of, keyed by the formatted node id.
 static NAMES: RwLock<BTreeMap<String, String>> = RwLock::new(BTreeMap::new());
 
 /// From now on, these nodes appear in the log with their names.
 pub fn learn<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
     let mut names = NAMES.write().unwrap_or_else(PoisonError::into_inner);
     for (id, name) in nodes {
-        // A node that has lost its disk returns with a new id. The old id then keeps no name.
+        // A node that has lost its disk returns with a new id. Remove the name from the old id.
         names.retain(|_, other| other != name);
         names.insert(id.to_string(), name.to_owned());
     }
 }
 
-/// Replaces the ids of all known nodes in this line. An id in parentheses stays, because it follows
-/// the name.
+/// Replaces the ids of all known nodes in `line` with their names. An id in parentheses is kept,
+/// because it already follows the name, as in `node1 (n8d75)`.
 pub fn insert(line: &str) -> Cow<'_, str> {
     let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
     replace(line, |id| names.get(id).map(String::as_str))

@@ -241,7 +241,7 @@ impl Cluster {
 }
 
 impl Health {
-    /// Parses a response to `/health`; `None` if it is something else.
+    /// Parses a response to `/health`; `None` if the body has no `status` or `role`.
     pub fn of(response: &Response) -> Option<Health> {
         let json = response.json();
         let text = |name: &str| Some(json.get(name)?.as_str()?.to_owned());

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::http::{Failed, Request, Response, send_once};
 use super::{print_end_of_log, wait_for, wait_until};
 
-/// The command line of a node. The same setup can start it again.
+/// The command line of a node. A setup can be reused to restart the node.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub name: String,
@@ -29,7 +29,7 @@ pub struct Setup {
 pub struct Daemon {
     child: Child,
     setup: Setup,
-    /// Where the output of this start begins in its files, after that of earlier starts.
+    /// The offsets at which this process's output begins. Restarts append to the same files.
     stderr_from: u64,
     stdout_from: u64,
 }
@@ -54,12 +54,12 @@ impl Setup {
         }
     }
 
-    /// Its address, as in `--peers` of the other nodes.
+    /// The node's address, as in `--peers` of the other nodes.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The command to start it. `KV_...` variables of the environment are removed.
+    /// The command that starts the node. `KV_...` variables of the environment are removed.
     pub fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv-daemon"));
         for (name, _) in std::env::vars_os() {
@@ -87,8 +87,8 @@ impl Setup {
         self.spawn(command, None)
     }
 
-    /// Starts the process through another program, such as `sh`: the command is appended to its
-    /// arguments, and the program must run it.
+    /// Starts the process through another program, such as `sh`: the node's command line is
+    /// appended to the arguments of `program`, which must execute that command line.
     pub fn start_through(&self, mut program: Command) -> Daemon {
         let command = self.command();
         program.arg(command.get_program()).args(command.get_args());
@@ -179,14 +179,14 @@ impl Daemon {
         wait_for(&what, || self.ended())
     }
 
-    /// Waits until it serves requests.
+    /// Waits until the node serves requests.
     pub fn wait_ready(&mut self) {
         self.wait_alive();
         let what = format!("{} is ready", self.setup.name);
         wait_until(&what, || self.get("/readyz").is_ok_and(|response| response.status == 200));
     }
 
-    /// Waits until it answers `/livez`. It may not belong to a cluster yet.
+    /// Waits until the node answers `/livez`, which it does even before it belongs to a cluster.
     pub fn wait_alive(&mut self) {
         let what = format!("{} answers /livez", self.setup.name);
         wait_for(&what, || {
@@ -245,7 +245,7 @@ impl Daemon {
         self.printed("stdout", self.stdout_from)
     }
 
-    /// Waits until its log contains this text.
+    /// Waits until the node's log contains this text.
     pub fn wait_log(&self, part: &str) {
         let what = format!("the log of {} says {part:?}", self.setup.name);
         wait_until(&what, || self.stderr().contains(part));

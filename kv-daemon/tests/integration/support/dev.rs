@@ -1,4 +1,4 @@
-//! Clusters that `kv dev up` starts.
+//! Starts and controls local development clusters with `kv dev`.
 
 use std::process::Command;
 
@@ -25,8 +25,7 @@ impl DevDir {
         kv(&[&["dev"], args, &["--dir", dir.to_str().unwrap()]].concat())
     }
 
-    /// Starts clusters in the background. Returns the ports of all nodes, in the order of their
-    /// names.
+    /// Starts clusters in the background. Returns the ports of all nodes, ordered by node name.
     pub fn up(&self, clusters: u16, nodes: u16) -> Vec<u16> {
         let first = self.sandbox.ports(clusters * nodes);
         let [clusters_text, nodes_text, first_text] =

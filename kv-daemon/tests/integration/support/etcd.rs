@@ -1,4 +1,5 @@
-//! For the tests of etcd's API: a client that blocks, and etcd itself to compare with.
+//! Helpers for testing the etcd API: a blocking gRPC client, and a real etcd process to compare
+//! against.
 
 use std::process::{Child, Command, Stdio};
 
@@ -20,18 +21,19 @@ pub fn base64(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
-/// A message from its JSON.
+/// Builds a message of the etcd API from JSON.
 pub fn message<T: Message>(json: Value) -> T {
     serde_json::from_value(json).expect("a valid message")
 }
 
-/// Calls a method of the gateway.
+/// Calls a method of the etcd API through its JSON gateway (`POST /v3/<path>`).
 pub fn post(port: u16, path: &str, request: Value) -> Value {
     let (target, body) = (format!("/v3/{path}"), request.to_string());
     send_once(port, &Request::post(&target, body.as_bytes())).expect("an answer").json()
 }
 
-/// Whether this command works. If not, the test is skipped, unless `.ci/run` has installed it.
+/// Whether this command succeeds. If it fails, the caller skips its test. With `NO_SKIPS` set (as
+/// in `.ci/run`), a failure panics instead.
 pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
     let works = Command::new(program).args(arguments).output().is_ok_and(|it| it.status.success());
     if !works {
@@ -41,7 +43,7 @@ pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
     works
 }
 
-/// One connection for gRPC. It only reads and writes during its methods.
+/// A blocking gRPC connection. It does IO only while one of its methods is running.
 pub struct Grpc {
     runtime: Runtime,
     pub channel: Channel,
@@ -58,7 +60,7 @@ impl Grpc {
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime
             .block_on(async { tokio::time::timeout(TIMEOUT, future).await })
-            .expect("in time")
+            .expect("the call finishes in time")
     }
 
     pub fn call<R: Message>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
@@ -69,17 +71,17 @@ impl Grpc {
         self.wait(self.channel.open(method)).expect("the connection is open")
     }
 
-    /// Returns the revision.
+    /// Writes a key and returns the revision of the write.
     pub fn put(&self, key: &str, value: &[u8]) -> i64 {
         let put = PutRequest {
             key: key.to_owned().into(),
             value: value.to_vec().into(),
             ..Default::default()
         };
-        self.call::<PutResponse>("KV/Put", &put).expect("it is written").header.unwrap().revision
+        self.call::<PutResponse>("KV/Put", &put).expect("a stored key").header.unwrap().revision
     }
 
-    /// A stream with one watch.
+    /// Opens a watch stream and creates one watch on it, with `create` as the `create_request`.
     pub fn watch(&self, create: Value) -> Streaming {
         let mut stream = self.open("Watch/Watch");
         stream.send(&message::<WatchRequest>(json!({ "create_request": create })));
@@ -89,11 +91,11 @@ impl Grpc {
     }
 
     pub fn next(&self, watch: &mut Streaming) -> WatchResponse {
-        self.wait(watch.receive()).expect("no error").expect("no end")
+        self.wait(watch.receive()).expect("no error").expect("the stream is still open")
     }
 }
 
-/// A process of etcd, which is killed when this is dropped.
+/// A running etcd process. It is killed on drop.
 pub struct Etcd {
     pub port: u16,
     process: Child,
@@ -101,7 +103,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// `None` if it is not installed.
+    /// Starts etcd and waits until it is ready. Returns `None` if etcd is not installed.
     pub fn start() -> Option<Etcd> {
         if !is_installed("etcd", &["--version"]) {
             return None;

@@ -11,7 +11,7 @@ pub struct ReceivedRequest {
     /// Path and query.
     pub target: String,
     headers: Headers,
-    /// The number of its connection, starting at 0.
+    /// The number of the connection on which the request arrived, starting at 0.
     pub connection: usize,
 }
 
@@ -54,7 +54,7 @@ pub fn get_answer(value: &str) -> Reaction {
     Reaction::Answer(200, headers.map(str::to_owned).to_vec(), value.to_owned())
 }
 
-/// A problem as the daemon writes it.
+/// An error response with a JSON problem body, like those of the daemon.
 pub fn problem(status: u16, kind: &str, outcome: Option<&str>) -> Reaction {
     let outcome = outcome.map_or(String::new(), |it| format!(",\"outcome\":\"{it}\""));
     answer(status, format!("{{\"type\":\"urn:kv:{kind}\",\"title\":\"{kind}\"{outcome}}}"))
@@ -67,8 +67,8 @@ pub struct FakeServer {
 }
 
 impl FakeServer {
-    /// Starts a server that answers each request with the result of `react`. Its second argument is
-    /// the number of earlier requests to the same path.
+    /// Starts a server that answers each request with the result of `react`. The second argument of
+    /// `react` is the number of earlier requests to the same path.
     pub fn start(
         react: impl Fn(&ReceivedRequest, usize) -> Reaction + Send + Sync + 'static,
     ) -> FakeServer {

@@ -1,5 +1,5 @@
-//! Copies, compares, searches and damages the files of a node. Use it only while the node is
-//! stopped.
+//! Copies, compares, searches and damages the files of a node. Use these helpers only while the
+//! node is stopped.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -28,8 +28,8 @@ pub fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder can be made");
     for (file, bytes) in contents(from) {
-        let path = to.join(file.strip_prefix(from).expect("it was found there"));
-        fs::create_dir_all(path.parent().expect("it is in a folder")).expect("a folder");
+        let path = to.join(file.strip_prefix(from).expect("the file is below `from`"));
+        fs::create_dir_all(path.parent().expect("the path has a parent")).expect("a folder");
         fs::write(path, bytes).expect("a file can be written");
     }
 }

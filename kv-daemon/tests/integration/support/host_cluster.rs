@@ -15,7 +15,7 @@ pub struct HostCluster {
     // Fields are dropped in this order: first the processes end.
     nodes: Vec<Mutex<Option<Daemon>>>,
     pub hosts: Hosts,
-    /// Holds the setups and the directory. It does not know the processes.
+    /// Used only for the nodes' setups and their directory. The processes are in `nodes`.
     cluster: Cluster,
 }
 
@@ -23,7 +23,7 @@ impl HostCluster {
     /// Starts one node on each of `count` new hosts.
     ///
     /// # Errors
-    /// Why this machine cannot create hosts.
+    /// Returns the reason if this machine cannot create network namespaces.
     pub fn start(count: usize) -> Result<HostCluster, String> {
         let hosts = Hosts::create(count)
             .map_err(|why| format!("skipped, cannot create network namespaces: {why}"))?;
@@ -45,13 +45,14 @@ impl HostCluster {
         self.cluster.others(i)
     }
 
-    /// Sends a request from the host of a node to this node; `None` if there is no answer.
+    /// Sends a request to node `i` from its own host, so that partitions do not affect it; `None`
+    /// if there is no answer.
     pub fn ask(&self, i: usize, request: &Request<'_>) -> Option<Response> {
         let call = || Connection::open(PORT, Duration::from_secs(5)).ok()?.call(request).ok();
         self.hosts.run_on(i, call)
     }
 
-    /// Waits until a node leads, and all others follow it. Returns its index.
+    /// Waits until all nodes agree on a leader, and returns the leader's index.
     pub fn wait_leader(&self) -> usize {
         wait_for("a leader that all nodes know", || {
             let health = |i| Some(self.ask(i, &Request::get("/health"))?.json());

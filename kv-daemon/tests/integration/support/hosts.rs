@@ -1,6 +1,7 @@
 //! Simulates several hosts on one network with Linux network namespaces, so that a host can be
 //! disconnected. Packets are then lost silently, as with a broken switch or a firewall. Stopping a
-//! process does not show how TCP behaves in this case, because the kernel still answers for it.
+//! process does not show how TCP behaves in this case, because the kernel still acknowledges the
+//! packets sent to a stopped process.
 //!
 //! This works only on Linux and requires permission to create namespaces. [`Hosts::create`] reports
 //! what is missing.
@@ -23,7 +24,8 @@ impl Hosts {
     /// Creates `count` connected hosts.
     ///
     /// # Errors
-    /// What this machine does not allow or lacks.
+    /// Returns the reason if the `ip` program is missing or fails, for example for lack of
+    /// permission.
     pub fn create(count: usize) -> Result<Hosts, String> {
         static CREATED: AtomicUsize = AtomicUsize::new(0);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
@@ -46,7 +48,7 @@ impl Hosts {
             // Static ARP entries: after a disconnection, resolving the address again would take
             // seconds.
             for other in (0..count).filter(|other| *other != i) {
-                hosts.send_to(i, other, &mac(other))?;
+                hosts.set_arp_entry(i, other, &mac(other))?;
             }
         }
         Ok(hosts)
@@ -56,7 +58,7 @@ impl Hosts {
         format!("10.77.0.{}", i + 1)
     }
 
-    /// A program that runs the command in its arguments on a host.
+    /// A command prefix: the command line appended to it runs on host `i`.
     pub fn program_on(&self, i: usize) -> Command {
         let mut program = Command::new("ip");
         program.args(["netns", "exec", &self.name(i)]);
@@ -88,17 +90,17 @@ impl Hosts {
     /// Ethernet address that nobody has.
     pub fn cut_between(&self, a: usize, b: usize) {
         let nobody = mac(self.count);
-        self.send_to(a, b, &nobody).expect("both hosts exist");
-        self.send_to(b, a, &nobody).expect("both hosts exist");
+        self.set_arp_entry(a, b, &nobody).expect("both hosts exist");
+        self.set_arp_entry(b, a, &nobody).expect("both hosts exist");
     }
 
     pub fn heal_between(&self, a: usize, b: usize) {
-        self.send_to(a, b, &mac(b)).expect("both hosts exist");
-        self.send_to(b, a, &mac(a)).expect("both hosts exist");
+        self.set_arp_entry(a, b, &mac(b)).expect("both hosts exist");
+        self.set_arp_entry(b, a, &mac(a)).expect("both hosts exist");
     }
 
-    /// Sets the Ethernet address to which a host sends packets for another one.
-    fn send_to(&self, from: usize, to: usize, mac: &str) -> Result<(), String> {
+    /// Sets the ARP entry for host `to` on host `from`, so that those packets go to `mac`.
+    fn set_arp_entry(&self, from: usize, to: usize, mac: &str) -> Result<(), String> {
         let (host, address) = (self.name(from), self.address(to));
         ip(&format!("-n {host} neigh replace {address} lladdr {mac} dev eth0 nud permanent"))
     }

@@ -131,7 +131,8 @@ impl Connection {
         Ok(Response { status, headers, body })
     }
 
-    /// Reads the first line and the headers of a request or response. Names are in lower case.
+    /// Reads the first line and the headers of a request or response. Header names are converted to
+    /// lower case.
     pub fn read_head(&mut self) -> io::Result<(String, Headers)> {
         let first = self.read_line()?;
         let mut headers = Headers::new();
@@ -210,7 +211,7 @@ impl From<TcpStream> for Connection {
 }
 
 impl Response {
-    /// The value of a header, its name in lower case; empty if it is missing.
+    /// The value of a header; empty if the header is missing. `name` must be in lower case.
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
@@ -230,8 +231,8 @@ impl Response {
         line.unwrap_or_else(|| panic!("no {name} in {}", self.text())).parse().expect("a number")
     }
 
-    /// The kind of problem: the part of `type` after `urn:kv:`. Fails if the body is not a valid
-    /// problem.
+    /// The kind of error: the part of the `type` field after `urn:kv:`. Panics if the body is not a
+    /// valid `application/problem+json` document.
     pub fn problem(&self) -> String {
         assert_eq!(self.header("content-type"), "application/problem+json", "{self:?}");
         let json = self.json();
@@ -240,7 +241,7 @@ impl Response {
             assert!(!json[field].as_str().unwrap_or_default().is_empty(), "{field}: {json}");
         }
         let kind = json["type"].as_str().expect("a type");
-        kind.strip_prefix("urn:kv:").expect("our own types").to_owned()
+        kind.strip_prefix("urn:kv:").expect("the type starts with urn:kv:").to_owned()
     }
 }
 

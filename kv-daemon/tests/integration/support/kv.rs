@@ -35,19 +35,19 @@ pub fn command(args: &[&str]) -> Command {
 
 /// Runs `kv` and waits until it exits.
 pub fn kv(args: &[&str]) -> KvOutput {
-    kv_output(command(args).output().expect("it runs"))
+    kv_output(command(args).output().expect("kv starts"))
 }
 
 /// Runs `kv` with this input.
 pub fn kv_with_stdin(args: &[&str], stdin: &[u8]) -> KvOutput {
     let mut command = command(args);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("it runs");
-    child.stdin.take().expect("a pipe").write_all(stdin).expect("it reads");
-    kv_output(child.wait_with_output().expect("it ends"))
+    let mut child = command.spawn().expect("kv starts");
+    child.stdin.take().expect("a pipe").write_all(stdin).expect("kv reads its input");
+    kv_output(child.wait_with_output().expect("kv exits"))
 }
 
-/// What a finished run has printed.
+/// Collects the exit code and the output of a finished run.
 pub fn kv_output(output: Output) -> KvOutput {
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     KvOutput { code: output.status.code(), out: output.stdout, err }

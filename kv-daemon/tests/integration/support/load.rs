@@ -1,5 +1,5 @@
 //! Clients that read and write the same keys through all nodes while a test injects failures. The
-//! checkers of the simulator judge their answers.
+//! answers are verified with the consistency checkers of the simulator (`sim-tests`).
 //!
 //! Each client is a thread. It sends each request only once.
 
@@ -19,14 +19,15 @@ use super::http::{self, Connections, Failed, Response};
 use super::random::Random;
 use super::{TIMEOUT, wait_for, wait_until};
 
-/// The number of clients. They are few, because elections are delayed on a machine that is busy
-/// with clients.
+/// The number of clients. It is small, because many clients would keep the machine so busy that
+/// elections are delayed.
 const CLIENTS: usize = 9;
 const KEYS: usize = 16;
 /// The average pause of a client between two requests.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// A running load. A cluster can have only one.
+/// A group of running clients. Use only one `Load` per cluster, because all loads write the same
+/// keys.
 pub struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
@@ -46,7 +47,7 @@ struct Client {
     number: usize,
     random: Random,
     connections: Connections,
-    /// The last known revision of each key; `None` if it does not exist.
+    /// The last known revision of each key; `None` if the key does not exist.
     revisions: [Option<u64>; KEYS],
 }
 
@@ -73,7 +74,8 @@ impl Load {
         load
     }
 
-    /// Waits for the acknowledgement of a write that begins after this call. Returns its time.
+    /// Waits for the acknowledgement of a write that begins after this call. Returns the time of
+    /// the acknowledgement.
     pub fn wait_acknowledged(&self) -> Instant {
         let earlier = self.shared.history().operations().len();
         let end = wait_for("a write is acknowledged", || {
@@ -86,7 +88,8 @@ impl Load {
         self.shared.origin + Duration::from_nanos(end.time.0)
     }
 
-    /// The longest time without an acknowledged write, from `begin` until the last one.
+    /// The longest time without an acknowledged write, between `begin` and the latest acknowledged
+    /// write.
     pub fn longest_gap_since(&self, begin: Instant) -> Duration {
         let history = self.shared.history();
         let writes = history.operations().iter().filter_map(|it| match it.answered()? {
@@ -107,11 +110,11 @@ impl Load {
         self.check_at(&ports);
     }
 
-    /// Like [`Load::check`], if only the nodes at these ports are left.
+    /// Like [`Load::check`], but reads only from the nodes at `ports`. For tests that remove nodes.
     pub fn check_at(self, ports: &[u16]) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
-            client.join().expect("every failed write has an outcome");
+            client.join().expect("no client panicked");
         }
         let mut reader = Client::new(&self.shared, CLIENTS);
         for &port in ports {
@@ -135,7 +138,7 @@ impl Load {
 /// - A read returns only what a client wrote, and never a write that was reported as not applied.
 /// - For each key, some order of all operations explains every answer: no acknowledged write is
 ///   lost or applied twice, no read is stale, and no condition is judged wrongly.
-/// - The store's revision never goes back, and each write has its own.
+/// - The store's revision never goes back, and no two writes have the same revision.
 pub fn check(history: &History) -> Result<(), Inconsistency> {
     values::check(history)?;
     black_box::check(history, &[], black_box::STEPS_MAX)?;
@@ -214,7 +217,7 @@ impl Client {
         self.record(port, key, request, &http::Request::get(&target), get_answer)
     }
 
-    /// Writes a value that no other request writes. Its length varies.
+    /// Writes a value that no other request writes. The value has a random length.
     fn put(&mut self, port: u16, key: usize, condition: Condition) -> bool {
         let head = format!("{} {:?} ", self.number, self.shared.now());
         let length = head.len() + self.random.below(1500);
@@ -258,8 +261,9 @@ impl Client {
         let mut history = shared.history();
         let now = shared.now();
         let ending = match answer {
-            // Clients do not learn the log index of their requests. The time can replace it: both
-            // place a request after everything that was answered before it began.
+            // Clients do not learn the log index of their requests. The time of the answer stands
+            // in for the index: both order a request after all requests that were answered before
+            // it began.
             Ok(answer) => Ending::Answered { answer, at: Index(now.0).into() },
             Err(outcome) => Ending::Failed { outcome: Some(outcome) },
         };
@@ -268,7 +272,8 @@ impl Client {
     }
 }
 
-/// The answer to a `PUT`, or whether it may have been applied.
+/// Parses the response to a `PUT`. For a failed write, the error says whether the write may have
+/// been applied.
 ///
 /// # Panics
 /// If the server reports a failure without an outcome.

@@ -8,7 +8,8 @@ use super::kv::{KvOutput, kv};
 use super::wait_until;
 
 impl Cluster {
-    /// A cluster of one without `--peers`, and nodes that are not started yet and will join it.
+    /// Prepares `nodes` nodes and starts only the first, as a single-node cluster. The other nodes
+    /// are set up to join that cluster when they are started.
     pub fn start_one_of(nodes: usize) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, &[]);
         for i in 1..nodes {
@@ -22,7 +23,7 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares a node that is not running to join the cluster of another node.
+    /// Sets up the stopped node `i` so that it joins the cluster through `member` when it starts.
     pub fn join_through(&mut self, i: usize, member: usize) {
         let address = self.setup(member).address();
         let setup = self.setup(i);
@@ -30,7 +31,7 @@ impl Cluster {
         setup.flags = vec!["--join".to_owned(), address];
     }
 
-    /// What `GET /cluster/nodes` answers at this node.
+    /// The members that node `at` lists in `GET /cluster/nodes`.
     pub fn members(&self, at: usize) -> Vec<Value> {
         let response = self.call(at, &Request::get("/cluster/nodes"));
         response.json().as_array().cloned().unwrap_or_default()
@@ -62,8 +63,9 @@ impl Cluster {
         kv(&[&["-p", &port, "member"], args].concat())
     }
 
-    /// Repeats `kv member ...` until it is done: it is refused while another change or an election is in
-    /// progress. If a removal was not confirmed, the next one finds no such member.
+    /// Repeats `kv member ...` until it succeeds, because the command is refused while another
+    /// change or an election is in progress. "No such member" counts as success: an earlier attempt
+    /// may have removed the member without being confirmed.
     pub fn repeat_kv_member(&self, at: usize, args: &[&str]) {
         wait_until(&format!("kv member {args:?} is done"), || {
             let answer = self.kv_member(at, args);

@@ -1,14 +1,15 @@
-//! What the tests share. Each test file uses the parts that it needs:
+//! Helpers shared by the integration tests. Each test file uses the parts that it needs:
 //!
 //! | module | contents |
 //! |---|---|
 //! | `http` | a client that sends exactly what a test wants to send |
 //! | `one_node` | a node in the test process |
 //! | `daemon`, `cluster` | processes of `kv-daemon`, and several of them that form a cluster |
-//! | `members` | changes of the members of such a cluster |
+//! | `members` | adding and removing the members of such a cluster |
 //! | `load` | clients that read and write while nodes fail, and the check of all their answers |
 //! | `kv`, `fake_server` | runs of the program `kv`, and a server with scripted answers for it |
 //! | `dev` | clusters that `kv dev up` starts |
+//! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `hosts`, `host_cluster` | simulated hosts that can be disconnected, and a cluster on them |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
@@ -81,7 +82,8 @@ pub fn print_end_of_log(name: &str, log: impl FnOnce() -> String) {
     }
 }
 
-/// A number that an environment variable can change: `KILLS=100 cargo test ...`.
+/// Reads a number from an environment variable, or returns `default` if the variable is not set.
+/// Example: `KILLS=100 cargo test ...`.
 pub fn number_from_env(variable: &str, default: usize) -> usize {
     match std::env::var(variable) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")),

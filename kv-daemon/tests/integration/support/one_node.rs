@@ -74,8 +74,8 @@ impl OneNode {
         let args = args.into_iter().chain(self.flags.split_whitespace());
         let mut config = Config::from_flags(Flags::parse_from(args)).expect("good flags");
         (self.change_config)(&mut config);
-        // A stopped server gives up waiting for its disk after a while. Then its threads hold the lock
-        // of the directory a little longer.
+        // Retry while the directory is locked. `stop` waits only a limited time for the disk, so
+        // the previous server's threads may still hold the lock.
         wait_until("the directory is free", || {
             self.server = match self.runtime.block_on(Server::start(config.clone())) {
                 Err(exit) if exit.code == IN_USE => None,

@@ -39,7 +39,7 @@ pub struct Node {
     log_runtime: Option<Runtime>,
 }
 
-/// Records the messages it receives and answers them with a function of the test.
+/// Records the messages it receives and answers them with `make_answer`, which the test provides.
 pub struct FakeCore {
     membership: Membership,
     make_answer: MakeAnswer,
@@ -51,7 +51,8 @@ pub struct FakeCore {
     pub down: Mutex<Vec<NodeId>>,
 }
 
-/// Records the requests that are forwarded to it, with their hops.
+/// A fake key-value service. It records forwarded requests with their hop counts, and answers a put
+/// with the length of its value as the revision.
 #[derive(Default)]
 pub struct FakeService {
     calls: Mutex<Vec<(Request, u8)>>,
@@ -64,11 +65,11 @@ pub fn listeners(count: usize) -> Vec<TcpListener> {
     (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect()
 }
 
-/// A membership of `n1`, `n2` ... at these listeners. Their host is `localhost`, which can stand
-/// for several addresses, of which only one answers.
+/// A membership of `n1`, `n2` ... at these listeners. The host name is `localhost`, which may
+/// resolve to several addresses (IPv4 and IPv6), although the nodes listen only on 127.0.0.1.
 pub fn membership_at(listeners: &[TcpListener]) -> Membership {
     let member = |(at, listener): (usize, &TcpListener)| {
-        let port = listener.local_addr().expect("it is bound").port();
+        let port = listener.local_addr().expect("a bound socket").port();
         let member =
             Member { name: format!("node{}", at + 1), address: format!("localhost:{port}") };
         (NodeId(at as u64 + 1), member)
@@ -120,7 +121,7 @@ impl Node {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.worker_threads(threads).enable_all().build().expect("a runtime")
         };
-        // As in the daemon, a separate thread reads appends, because it may block.
+        // As in the daemon, a separate thread reads appends, because handling an append may block.
         let (runtime, log_runtime) = (runtime(2), runtime(1));
         let address = membership.member(id).map_or(String::new(), |member| member.address.clone());
         let [answers, control, bulk] = [(); 3].map(|()| runtime.handle().clone());
@@ -166,7 +167,7 @@ impl Node {
         time_left: Duration,
     ) -> tokio::task::JoinHandle<kv_service::call::Forwarded> {
         let (peers, deadline) = (self.peers.clone(), Instant::now() + time_left);
-        let runtime = self.runtime.as_ref().expect("it runs");
+        let runtime = self.runtime.as_ref().expect("the node is running");
         runtime.spawn(async move {
             let give_up = tokio::time::sleep_until(deadline.into());
             peers.forward(to, &request, deadline, give_up, 1).await
@@ -174,7 +175,7 @@ impl Node {
     }
 
     pub fn block_on<F: Future>(&self, work: F) -> F::Output {
-        self.runtime.as_ref().expect("it runs").block_on(work)
+        self.runtime.as_ref().expect("the node is running").block_on(work)
     }
 
     /// Ends the node as if its process was killed.
@@ -197,13 +198,13 @@ impl Drop for Node {
 }
 
 pub fn connect(address: &str) -> TcpStream {
-    let stream = TcpStream::connect(address).expect("it listens");
+    let stream = TcpStream::connect(address).expect("the node is listening");
     stream.set_read_timeout(Some(super::TIMEOUT)).expect("a timeout");
     stream
 }
 
-/// Sends one HTTP request, given by its first lines and its body. Returns the status and the text
-/// of the response.
+/// Sends one HTTP request, given as `head` (request line and headers, separated by `\n`) and
+/// `body`. Returns the status and the text of the response.
 pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
     let mut stream = connect(address);
     let mut request = head.replace('\n', "\r\n").into_bytes();
@@ -211,9 +212,9 @@ pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
         format!("\r\nhost: test\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
     request.extend_from_slice(length.as_bytes());
     request.extend_from_slice(body);
-    stream.write_all(&request).expect("it reads");
+    stream.write_all(&request).expect("the node accepts the bytes");
     let mut response = Vec::new();
-    stream.read_to_end(&mut response).expect("it answers");
+    stream.read_to_end(&mut response).expect("the node responds");
     let text = String::from_utf8_lossy(&response).into_owned();
     let status = text.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.unwrap_or_else(|| panic!("no status in {text:?}")), text)
@@ -223,7 +224,7 @@ pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
 pub fn serve(runtime: &Runtime, listener: TcpListener, endpoints: Endpoints) {
     listener.set_nonblocking(true).expect("a listener can be non-blocking");
     runtime.spawn(async move {
-        let listener = tokio::net::TcpListener::from_std(listener).expect("it is bound");
+        let listener = tokio::net::TcpListener::from_std(listener).expect("a bound socket");
         let service = TowerToHyperService::new(warp::service(routes(endpoints)));
         while let Ok((stream, _)) = listener.accept().await {
             let service = service.clone();

@@ -1,5 +1,5 @@
-//! Random numbers for the clients of a load. The requests of a client depend only on its seed, but
-//! their timing and results do not.
+//! Random numbers for tests, such as the clients in `load.rs`. A client's random choices depend
+//! only on its seed, but the timing and results of its requests vary between runs.
 
 use carp::spread::splitmix64;
 
@@ -7,7 +7,7 @@ pub struct Random(u64);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        // Each seed has its own part of the sequence.
+        // Hash the seed, so that nearby seeds do not produce overlapping sequences.
         Random(splitmix64(seed))
     }
 
@@ -16,7 +16,7 @@ impl Random {
         splitmix64(self.0)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }

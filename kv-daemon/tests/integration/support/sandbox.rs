@@ -2,8 +2,8 @@
 //!
 //! The ports are below the range of ephemeral ports. Otherwise an outgoing connection could occupy
 //! the port of a killed node before the node restarts, or could even connect to itself when no
-//! process listens on the port. To reserve a port from other test processes, the sandbox holds a
-//! UDP socket with the same number.
+//! process listens on the port. To keep other test processes from taking a port, the sandbox holds
+//! a UDP socket with the same number.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};

@@ -1,15 +1,15 @@
-//! The key of a file, and AES-256-XTS, which encrypts each sector of 512 bytes for itself. Pure
+//! The key of a file, and AES-256-XTS, which encrypts each 512-byte sector independently. Pure
 //! functions that never access a file.
 //!
 //! HKDF derives the key of a file from the secret and the salt of the file, so equal sectors in two
 //! files look different. The tweak of a sector is its number in the file.
 //!
 //! *A sector of zeroes is stored as zeroes.* Recovery relies on this: a sector that never reached
-//! the disk is zero, also after a decryption. Other contents are stored as zeroes only with a
+//! the disk reads as zeroes, even after decryption. Other contents are stored as zeroes only with a
 //! probability of 2^-4096.
 //!
-//! XTS is implemented here because the crate for it encrypts one block after the other. That takes
-//! ten times as long, because a processor can work on several blocks at once.
+//! XTS is implemented here because the existing XTS crate encrypts one block after the other. That
+//! takes ten times as long, because a processor can work on several blocks at once.
 
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes256, Aes256Enc, Block};
@@ -47,19 +47,19 @@ impl FileCipher {
     }
 
     fn with_key(key: &[u8; 64]) -> FileCipher {
-        let new = "each half of the key has 32 bytes";
+        let reason = "each half of the key has 32 bytes";
         FileCipher {
-            contents: Aes256::new_from_slice(&key[..32]).expect(new),
-            tweaks: Aes256Enc::new_from_slice(&key[32..]).expect(new),
+            contents: Aes256::new_from_slice(&key[..32]).expect(reason),
+            tweaks: Aes256Enc::new_from_slice(&key[32..]).expect(reason),
         }
     }
 
-    /// Encrypts whole sectors in place; the first one has this number.
+    /// Encrypts whole sectors in place. `first_sector` is the number of the first sector.
     pub(super) fn encrypt(&self, first_sector: u64, bytes: &mut [u8]) {
         self.for_each_group(first_sector, bytes, |blocks| self.contents.encrypt_blocks(blocks));
     }
 
-    /// Decrypts whole sectors in place; the first one has this number.
+    /// Decrypts whole sectors in place. `first_sector` is the number of the first sector.
     pub(super) fn decrypt(&self, first_sector: u64, bytes: &mut [u8]) {
         self.for_each_group(first_sector, bytes, |blocks| self.contents.decrypt_blocks(blocks));
     }
@@ -72,18 +72,18 @@ impl FileCipher {
                 if !is_zero(&group[0]) {
                     let tweaks = self.tweaks_of(number, group.len());
                     let blocks = group.as_flattened_mut().as_chunks_mut::<BLOCK>().0;
-                    mix(blocks, &tweaks);
+                    xor_tweaks(blocks, &tweaks);
                     work(Array::cast_slice_from_core_mut(blocks));
-                    mix(blocks, &tweaks);
+                    xor_tweaks(blocks, &tweaks);
                 }
                 number += group.len() as u64;
             }
         }
     }
 
-    /// One tweak for each block of these sectors. That of a sector's first block is the encrypted
-    /// number of the sector. Each following one is the one before, doubled in the field GF(2^128)
-    /// of IEEE 1619.
+    /// One tweak for each block of these sectors. The tweak of a sector's first block is the
+    /// encrypted sector number. Each further tweak is the previous tweak, doubled in the field
+    /// GF(2^128) of IEEE 1619.
     fn tweaks_of(&self, first_sector: u64, count: usize) -> [u128; GROUP * BLOCKS] {
         let mut first = [Block::default(); GROUP];
         for (block, number) in first.iter_mut().zip(first_sector..) {
@@ -102,7 +102,7 @@ impl FileCipher {
     }
 }
 
-fn mix(blocks: &mut [[u8; BLOCK]], tweaks: &[u128]) {
+fn xor_tweaks(blocks: &mut [[u8; BLOCK]], tweaks: &[u128]) {
     for (block, tweak) in blocks.iter_mut().zip(tweaks) {
         *block = (u128::from_le_bytes(*block) ^ tweak).to_le_bytes();
     }

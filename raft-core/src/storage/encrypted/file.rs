@@ -8,7 +8,7 @@
 //!                 zero             everything else up to 4096
 //! ```
 //!
-//! The head is a whole page, so what is aligned to pages in the contents is aligned on the disk.
+//! The head is a whole page, so page-aligned offsets in the contents are also page-aligned on disk.
 //! The last sector is always stored whole, filled with zeroes, and the length says where the
 //! contents end. If only the used part of that sector were stored, a crash could destroy old bytes:
 //! a block cipher mixes 16 bytes, so the beginning of a block cannot be read if its end is missing.
@@ -16,8 +16,8 @@
 //! The salt is written once. The length has a sector of its own, and changes when the file grows. A
 //! crash may keep a new length but not the new sectors, or the other way round. Then the file ends
 //! somewhere between its old and its new end, as on any disk. So the head needs no checksum, and it
-//! may be written before or after the contents. If it is damaged, the contents are wrong, and their
-//! own checksums reveal that.
+//! may be written before or after the contents. If the head is damaged, the contents read back
+//! wrong, and their own checksums reveal that.
 
 use std::cell::{Cell, OnceCell};
 use std::io;
@@ -32,7 +32,8 @@ use crate::storage::format::{PAGE, SECTOR, is_zero, u64_at};
 /// Where the contents begin in the stored file.
 pub const HEAD_BYTES: u64 = PAGE as u64;
 
-/// How many bytes are encrypted and written at once. They take memory in addition to the data.
+/// How many bytes are encrypted and written at once. This limits the extra memory for the encrypted
+/// copy of the data.
 const PART_BYTES: u64 = 256 << 10;
 
 const SECTOR_BYTES: u64 = SECTOR as u64;
@@ -50,8 +51,8 @@ pub(super) struct EncryptedFile {
     secrets: Arc<Secrets>,
     /// Set when the salt of the file is known.
     cipher: OnceCell<FileCipher>,
-    /// The file has at least this length: files never become shorter. So the log, which writes into
-    /// files that were filled with zeroes before, need not read the head for each write.
+    /// A cached lower bound for the length, which stays valid because files never shrink. It saves
+    /// reading the head for each write to a log file, which is preallocated with zeroes.
     length_min: Cell<u64>,
     buffer: Vec<u8>,
 }
@@ -103,8 +104,9 @@ impl EncryptedFile {
         Ok(())
     }
 
-    /// Fills everything that is stored after the end of the file with zeroes, because it is about
-    /// to become part of the file. It is zero already, unless a crash has lost a newer length.
+    /// Fills everything that is stored after the end of the file with zeroes, because that range is
+    /// about to become part of the file. The range is zero already, unless a crash has lost a newer
+    /// length.
     fn clear_after(&mut self, length: u64) -> io::Result<()> {
         let end = length.next_multiple_of(SECTOR_BYTES);
         let rest = self.stored.len()?.saturating_sub(HEAD_BYTES + end);
@@ -222,7 +224,7 @@ impl DiskFile for EncryptedFile {
 }
 
 impl Head {
-    /// The length of its used part.
+    /// The length of the used part of the head page.
     const BYTES: usize = LENGTH_AT + 8;
 
     fn encode(&self) -> [u8; Head::BYTES] {
@@ -256,7 +258,7 @@ pub fn decrypt_file(secret: &[u8], stored: &[u8]) -> Vec<u8> {
 }
 
 /// The stored form of a file, for tests and simulations that put files on a disk. Each file needs
-/// another salt.
+/// its own salt.
 pub fn encrypt_file(secret: &[u8], salt: [u8; 32], contents: &[u8]) -> Vec<u8> {
     let head = Head { salt, length: contents.len() as u64 }.encode();
     let mut sectors = contents.to_vec();

@@ -1,8 +1,8 @@
 //! The file KEY: it says that a directory is encrypted, and whether a secret is the right one.
 //!
-//! It is written once, before any other file, as a new file that is synced and renamed. No key
-//! depends on it: if it is lost, the KEY of any other directory with the same secret can replace
-//! it.
+//! It is written once, before any other file, as a new file that is synced and renamed. No
+//! encryption key is derived from this file: if it is lost, the KEY of any other directory with the
+//! same secret can replace it.
 //!
 //! ```text
 //! KEY         0  magic         8  "RAFT-KEY"
@@ -84,7 +84,7 @@ impl KeyFile {
                 known: FORMAT,
             });
         }
-        let field = |at: usize| bytes[at..at + 32].try_into().expect("a range of 32 is 32 long");
+        let field = |at: usize| bytes[at..at + 32].try_into().expect("the slice has 32 bytes");
         Ok(KeyFile { salt: field(12), check: field(44) })
     }
 }

@@ -1,8 +1,8 @@
 //! Encryption at rest: a disk that encrypts the contents of all files and stores them on another
 //! disk.
 //!
-//! The code that uses this disk, which writes and recovers the log, does not know about it.
-//! Everything that it relies on after a crash also holds here. `docs/disk-format.md` says what
+//! The code that writes and recovers the log does not know about the encryption. This disk gives
+//! the same guarantees after a crash as an unencrypted one. `docs/disk-format.md` says what
 //! somebody who gets hold of the disk can still learn.
 //!
 //! ```text
@@ -29,8 +29,8 @@ use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::meta::{self, KEY};
 
-/// A secret has at least this length. It is no password: nothing slows down somebody who guesses
-/// it, so it has to be random.
+/// The minimum length of a secret. The secret must be random, not a password: no key stretching
+/// slows down a brute-force attack.
 pub const SECRET_BYTES_MIN: usize = 32;
 
 /// A data directory whose files are encrypted. Only the lock file and KEY are not.
@@ -65,12 +65,13 @@ struct Secrets {
 }
 
 impl EncryptedDisk {
-    /// Opens an encrypted directory. In an empty one it creates KEY, so that the directory is
-    /// encrypted from now on. `secret` is at least [`SECRET_BYTES_MIN`] random bytes.
+    /// Opens an encrypted directory. In an empty directory it creates the marker file KEY, so that
+    /// the directory is encrypted from now on. `secret` is at least [`SECRET_BYTES_MIN`] random
+    /// bytes.
     ///
     /// It refuses a secret that is too short ([`StorageError::ShortSecret`]) or not that of the
     /// directory ([`StorageError::WrongSecret`]), and a directory with files that are not encrypted
-    /// ([`StorageError::NotEncrypted`]). Then nothing was changed.
+    /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed.
     pub fn open(stored: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
         let mut random = [0; 32];
         getrandom::fill(&mut random).map_err(|error| {
@@ -84,7 +85,7 @@ impl EncryptedDisk {
     }
 
     /// Like [`EncryptedDisk::open`], for simulations: the same random bytes and the same calls give
-    /// the same files. The bytes must be different each time a directory is opened.
+    /// the same files. `random` must be different each time a directory is opened.
     pub fn open_with_random(
         stored: Arc<dyn Disk>,
         secret: &[u8],
@@ -102,8 +103,8 @@ impl EncryptedDisk {
         if !key.fits(secret) {
             return Err(StorageError::WrongSecret { file: stored.describe(KEY) });
         }
-        // If the process that created KEY died at once, its name may be only in the page cache. It
-        // has to be durable before the first encrypted file is.
+        // If the process that created KEY died right afterwards, the file's name may be only in the
+        // page cache. KEY has to be durable before the first encrypted file is.
         stored.sync_dir("").map_err(stored.failed("sync", KEY))?;
         Ok(EncryptedDisk { stored, secrets: Arc::new(secrets) })
     }
@@ -136,37 +137,38 @@ fn create_key(disk: &dyn Disk, secrets: &Secrets) -> Result<KeyFile, StorageErro
     Ok(key)
 }
 
-/// Whether this is KEY, or the temporary file that becomes KEY. Users of this disk do not see them.
-fn is_own(path: &str) -> bool {
+/// Whether `path` is KEY, or the temporary file that becomes KEY. Both are hidden from users of
+/// this disk.
+fn is_key_file(path: &str) -> bool {
     path.strip_suffix(".tmp").unwrap_or(path) == KEY
 }
 
 impl Disk for EncryptedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
-        assert!(!is_own(path), "only the encryption writes KEY");
+        assert!(!is_key_file(path), "only the encryption writes KEY");
         self.stored.create(path).map(|stored| self.file(stored))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
-        if is_own(path) {
+        if is_key_file(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
         self.stored.open(path).map(|stored| self.file(stored))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        assert!(!is_own(from) && !is_own(to), "only the encryption writes KEY");
+        assert!(!is_key_file(from) && !is_key_file(to), "only the encryption writes KEY");
         self.stored.rename(from, to)
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        assert!(!is_own(path), "KEY is never removed");
+        assert!(!is_key_file(path), "KEY is never removed");
         self.stored.remove(path)
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let mut names = self.stored.list(dir)?;
-        names.retain(|name| !dir.is_empty() || !is_own(name));
+        names.retain(|name| !dir.is_empty() || !is_key_file(name));
         Ok(names)
     }
 

@@ -1,5 +1,5 @@
 //! The contents of a file: its bytes as a process sees them and, for each sector with unsynced
-//! changes, its bytes before them.
+//! changes, the bytes that the sector had before those changes.
 //!
 //! Sectors that were never written take no memory, and the work of a sync or a crash depends only
 //! on the number of unsynced sectors. Nothing here is random: `crash.rs` or the caller decides
@@ -21,11 +21,11 @@ pub(super) type Sector = [u8; SECTOR_BYTES];
 /// The earlier bytes of a sector; `None` stands for zeroes.
 pub(super) type Earlier = Option<Box<Sector>>;
 
-/// Sectors by number, each once, in order.
+/// Sector numbers with their earlier bytes, sorted by number and without duplicates.
 #[derive(Clone, Default)]
 pub(super) struct Sectors(Vec<(u64, Earlier)>);
 
-/// A file, whatever its name.
+/// A file, independent of its name, like an inode.
 #[derive(Clone)]
 pub(super) struct File {
     /// Its newest name, for messages.
@@ -39,16 +39,18 @@ pub(super) struct File {
     pub(super) given_up: Sectors,
     /// The bytes of durable sectors before their last write, if they were not all zero.
     pub(super) before: BTreeMap<u64, Box<Sector>>,
-    /// Whether `rot` has damaged it.
+    /// Whether simulated bit rot (`rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
     /// The number of open handles of running processes.
     pub(super) handles: u32,
 }
 
-/// Bytes. Only sectors into which something other than zeroes was written take memory.
+/// The bytes of a file. Only sectors into which something other than zeroes was written take
+/// memory.
 ///
-/// They are stored in one vector, in the order of their first write. So there is one allocation for
-/// many sectors, and a log of small batches, each on its own page, takes an eighth of its size.
+/// These sectors are stored in one vector, in the order of their first write. So there is one
+/// allocation for many sectors, and a log of small batches, each on its own page, takes an eighth
+/// of its size.
 #[derive(Clone, Default)]
 pub(super) struct Contents {
     pub(super) len: u64,
@@ -68,7 +70,7 @@ impl File {
         }
     }
 
-    /// Writes this many zeroes. Fast for a new segment: sectors that are not stored are zero
+    /// Writes `bytes` zeroes. Fast for a new log file: sectors that are not stored are zero
     /// already.
     pub(super) fn write_zeroes(&mut self, offset: u64, bytes: u64) {
         let end = offset + bytes;
@@ -157,7 +159,7 @@ impl File {
     }
 
     pub(super) fn cut(&mut self, len: u64) {
-        assert!(len <= self.live.len, "a file is cut, not grown");
+        assert!(len <= self.live.len, "`cut` cannot make a file longer");
         let end = len.div_ceil(SECTOR_BYTES as u64);
         for sectors in [&mut self.dirty, &mut self.given_up] {
             sectors.0.retain(|(sector, _)| *sector < end);
@@ -192,8 +194,8 @@ impl Contents {
             let target = &mut buf[part.in_data];
             match self.sector(part.number) {
                 Some(sector) => target.copy_from_slice(&sector[part.at..part.at + target.len()]),
-                // The first write to untouched memory is expensive, so memory that is already zero
-                // is only read.
+                // The first write to untouched memory is expensive, so a buffer that is already
+                // zero is not filled again.
                 None if is_zero(target) => {}
                 None => target.fill(0),
             }

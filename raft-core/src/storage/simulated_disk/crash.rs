@@ -1,9 +1,10 @@
 //! A random crash: everything durable survives, and chance decides what is left of the rest.
 //!
 //! A power failure can also tear a sector, so that it contains new bytes followed by old ones.
-//! Recovery reports a torn sector as damage, unless the same batch lacks a whole sector: then it
-//! recognizes a torn batch. Therefore [`Crash::Power`] tears sectors only in a file that also loses
-//! whole ones, and never the first sector of a page, which may contain the header of a batch.
+//! The recovery of the log reports a torn sector as damage, unless the same batch (the records
+//! written with one sync) also lacks a whole sector: then recovery treats the batch as an
+//! interrupted write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole
+//! sectors, and never the first sector of a page, which may contain the header of a batch.
 
 use super::contents::{Contents, File, SECTOR_BYTES, SECTORS_PER_PAGE, Sector};
 use super::names::Tree;
@@ -49,9 +50,9 @@ pub struct CrashEffects {
 enum LossPattern {
     LoseAll,
     KeepAll,
-    /// A random prefix of the items, as if later ones had not been written in time.
+    /// Keeps a random prefix of the items, as if later ones had not been written in time.
     KeepFirst,
-    /// Each item with this probability, in parts per million.
+    /// Keeps each item with this probability, in parts per million.
     Each(u32),
 }
 
@@ -83,8 +84,8 @@ impl CrashEffects {
     }
 }
 
-/// After a failed sync the cache may drop the unsynced pages at any time. Then the durable bytes
-/// are read again.
+/// After a failed sync the cache may drop the unsynced pages at any time. Reads then return the
+/// old, durable bytes. This drops those pages for a random half of the files.
 fn drop_given_up(state: &mut State) -> CrashEffects {
     let mut effects = CrashEffects::default();
     let rng = &mut state.random.crash;
@@ -116,7 +117,8 @@ fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
     }
     tree.drop_orphans();
 
-    // Contents have their own pattern: a name may survive without its contents, and vice versa.
+    // Draw a separate loss pattern for the contents: a name may survive without its contents, and
+    // vice versa.
     let pattern = LossPattern::draw(rng);
     for (path, inode) in &tree.names {
         let file = state.files.get_mut(inode).expect("a name leads to a file");
@@ -153,7 +155,7 @@ fn contents_after_crash(
 
     for ((sector, durable), fate) in file.dirty.iter().chain(file.given_up.iter()).zip(fates) {
         let fate = match (fate, damage) {
-            // See the top of this file.
+            // Tear only where recovery will not report damage (see the top of this file).
             (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && incomplete => {
                 if tears && rng.chance(250_000) { Fate::Torn } else { fate }
             }

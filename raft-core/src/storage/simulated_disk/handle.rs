@@ -1,4 +1,4 @@
-//! The operations of a process on the disk: [`Disk`], for as long as the process runs.
+//! Implements [`Disk`] for a simulated process. Every operation fails once that process has ended.
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
@@ -188,8 +188,8 @@ impl DiskFile for OpenFile {
 }
 
 impl OpenFile {
-    /// An operation that writes `len` bytes. `write` is called with the number of bytes that are
-    /// really written: fewer if the write fails halfway, or if the disk is full.
+    /// Carries out a write of `len` bytes. The closure `write` is called with the number of bytes
+    /// that are really written: fewer if the write fails halfway, or if the disk is full.
     fn write(&self, offset: u64, len: u64, write: impl FnOnce(&mut File, u64)) -> io::Result<()> {
         let mut state = self.disk.state();
         state.check_running(self.process)?;

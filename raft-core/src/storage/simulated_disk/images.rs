@@ -1,12 +1,13 @@
-//! The disks that a crash may leave, for tests that try all of them. The caller chooses what is
-//! lost.
+//! Crash images: the states in which a crash may leave the disk, for tests that try all of them.
+//! The caller chooses what is lost.
 
 use super::state::State;
 
 /// Something that is not durable, so that a crash may lose or keep it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unsynced {
-    /// The creation, renaming or removal of a file, or the creation of a folder: `rename a.tmp b`.
+    /// The creation, renaming or removal of a file, or the creation of a folder, as text such as
+    /// `rename a.tmp b`.
     DirectoryChange(String),
     /// The new length of a file. If it is lost, so is everything beyond the old length.
     Length {
@@ -19,12 +20,12 @@ pub enum Unsynced {
         path: String,
         /// Counted from 0 in units of [`SECTOR_BYTES`](super::SECTOR_BYTES).
         sector: u64,
-        /// Whether its sync has failed, so that no later one will write it.
+        /// Whether its sync has failed, so that no later sync will write it.
         given_up: bool,
     },
 }
 
-/// With more unsynced items than this, there is no longer an image for every subset.
+/// Up to this many unsynced items, `images` returns one image for every subset of them.
 const ITEMS_MAX_FOR_ALL_SUBSETS: usize = 8;
 
 impl State {

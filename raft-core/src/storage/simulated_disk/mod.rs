@@ -35,7 +35,7 @@ use self::state::{Failure, State};
 use super::disk::Disk;
 
 /// The disk. Clones refer to the same disk. Used as a [`Disk`] itself, it acts for the newest
-/// process; [`SimulatedDisk::handle`] returns a disk that acts for one certain process.
+/// process; [`SimulatedDisk::handle`] returns a disk that acts for one specific process.
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     shared: Arc<Shared>,
@@ -131,8 +131,9 @@ impl SimulatedDisk {
     }
 
     /// A copy of this disk after a crash that keeps only the unsynced items for which `survives`
-    /// returns `true`. It is called in the order of [`SimulatedDisk::unsynced`]. This disk does not
-    /// change. The copy has no faults, locks or processes, and counts its operations from 1.
+    /// returns `true`. `survives` is called in the order of [`SimulatedDisk::unsynced`]. This disk
+    /// does not change. The copy has no faults, locks or processes, and counts its operations from
+    /// 1.
     pub fn crash_image(&self, survives: impl FnMut(&Unsynced) -> bool) -> SimulatedDisk {
         SimulatedDisk::with(self.state().image(survives))
     }
@@ -148,9 +149,9 @@ impl SimulatedDisk {
     }
 
     /// The disks that a crash could leave now, each with the items of [`SimulatedDisk::unsynced`]
-    /// that survived. With at most 8 items there is one disk for each subset of them. With more,
-    /// there is one for each item that survives alone, one for each item that is lost alone, and
-    /// one for each prefix that survives.
+    /// that survived. With at most 8 items there is one disk for each subset of them. With more
+    /// items, the disks are those in which exactly one item survives, exactly one item is lost, or
+    /// a prefix of the items survives.
     pub fn crash_images(&self) -> Vec<(Vec<Unsynced>, SimulatedDisk)> {
         self.state()
             .images()
@@ -162,8 +163,8 @@ impl SimulatedDisk {
     // Faults.
 
     /// The running processes may carry out this many more operations that change the disk. After
-    /// that every call fails, even to read, as if the machine had stopped. `None`, or the end of
-    /// the processes, removes this limit.
+    /// that every call fails, even to read, as if the machine had stopped. Passing `None` or ending
+    /// the processes removes this limit.
     pub fn stop_after_ops(&self, operations: Option<u64>) {
         let mut state = self.state();
         (state.ops_left, state.has_stopped) = (operations, false);
@@ -202,8 +203,8 @@ impl SimulatedDisk {
         self.state().free = bytes;
     }
 
-    /// Lets snapshots, or all other files, find room although the disk is full, as if there was a
-    /// quota for the others.
+    /// Exempts some files from the limit on free bytes, as if only the rest had a quota.
+    /// `FileKind::Snapshot` exempts snapshots; any other kind exempts all files except snapshots.
     pub fn set_room_for(&self, kind: Option<FileKind>) {
         self.state().room_for = kind;
     }
@@ -240,15 +241,16 @@ impl SimulatedDisk {
 
     // Changes that no process makes. They do not count as operations.
 
-    /// Damages a random file of this kind. The next start must report the damage, or do without the
-    /// file. Returns `None` if no file may be damaged in this way. Names and bytes that are not
-    /// durable are left alone, and so are files that are damaged already, and bytes whose loss
-    /// nobody could detect, because nothing that was written later proves that they existed.
+    /// Damages a random file of this kind. At its next start the node must report the damage, or
+    /// recover without the file. Returns `None` if no file may be damaged in this way. Names and
+    /// bytes that are not durable are left alone, and so are files that are damaged already. Bytes
+    /// are not erased if their loss would be undetectable, that is, if no later write proves that
+    /// they existed.
     pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
         rot::rot(&mut self.state(), rot, kind)
     }
 
-    /// Says how the files on this disk are stored, if a process encrypts them.
+    /// Tells the disk how to decode its files if a process encrypts them. This is needed because
     /// [`SimulatedDisk::rot`] has to read the log.
     pub fn set_stored_form(&self, form: StoredForm) {
         self.state().stored_form = form;
@@ -309,7 +311,7 @@ impl SimulatedDisk {
     pub fn contents(&self, path: &str) -> Option<Vec<u8>> {
         let state = self.state();
         let live = &state.files[state.live.names.get(path)?].live;
-        let mut bytes = vec![0; usize::try_from(live.len).expect("it is in memory already")];
+        let mut bytes = vec![0; usize::try_from(live.len).expect("the file fits in memory")];
         live.read(0, &mut bytes);
         Some(bytes)
     }

@@ -44,7 +44,7 @@ impl Rng {
     /// A number from 0 up to, but not including, `bound`, which must be above 0. Uniform except
     /// for a bias of `bound` / 2^64.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(0 < bound, "there is no number below 0");
+        assert!(0 < bound, "`bound` must be above 0");
         ((u128::from(self.bits()) * u128::from(bound)) >> 64) as u64
     }
 
@@ -53,13 +53,13 @@ impl Rng {
         range.start + self.below(range.end - range.start)
     }
 
-    /// True in `ppm` of a million cases.
+    /// True with a probability of `ppm` parts per million.
     pub fn chance(&mut self, ppm: u32) -> bool {
         // Nothing is drawn for a chance of 0, so a fault that is off does not change the stream.
         0 < ppm && self.below(1_000_000) < u64::from(ppm)
     }
 
-    /// True in one of two cases.
+    /// True with a probability of one half.
     pub fn coin(&mut self) -> bool {
         self.bits() & 1 == 1
     }
@@ -71,7 +71,7 @@ impl Rng {
 
     /// A number from `low` to `high`, in which each order of magnitude is equally likely.
     pub fn log_uniform(&mut self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "from low to high");
+        assert!(low <= high, "`low` must not exceed `high`");
         let (from, to) = (((low + 1) as f64).ln(), ((high + 1) as f64).ln());
         let at = from + (to - from) * self.fraction();
         (at.exp() as u64 - 1).clamp(low, high)

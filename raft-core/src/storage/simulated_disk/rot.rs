@@ -1,10 +1,10 @@
-//! Rot: durable bytes that change, on the disk and in the cache.
+//! Simulated bit rot: durable bytes that change, both on the disk and in the cache.
 //!
-//! A start must report such damage, but it cannot distinguish all damage from the effects of a
-//! crash: if the last batch of the log becomes zeroes, it looks as if it had never been written. So
-//! rot that looks like a missing write is applied only to bytes that are *proven*: something
-//! durable was written after them. A file rots only once, because more rot could destroy the proof.
-//! Bytes that are not durable never rot.
+//! A node must report such damage when it starts, but it cannot distinguish all damage from the
+//! effects of a crash: if the last batch of the log becomes zeroes, it looks as if it had never
+//! been written. So rot that looks like a missing write is applied only to bytes that are *proven*:
+//! something durable was written after them. A file rots only once, because more rot could destroy
+//! the proof. Bytes that are not durable never rot.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub enum Rot {
     Zero,
     /// A sector gets the bytes from before its last write.
     Stale,
-    /// A sector gets the bytes that were written to another one.
+    /// A sector gets the bytes that were written to another sector.
     Misdirected,
     /// The file loses its end.
     Cut,
@@ -58,7 +58,7 @@ pub struct DamagedFile {
 /// How the contents of a file are stored.
 #[derive(Clone, Copy)]
 pub struct StoredForm {
-    /// They begin after this many bytes: a whole number of pages.
+    /// The contents begin after this many bytes: a whole number of pages.
     pub head_bytes: u64,
     /// Returns the contents of a stored file.
     pub decode: fn(&[u8]) -> Vec<u8>,
@@ -69,14 +69,14 @@ struct Candidate {
     inode: u64,
     /// The durable sectors that are not all zero.
     in_use: Vec<u64>,
-    /// Sectors below this are proven.
+    /// Sectors with a lower number are proven: a later durable write shows that they existed.
     proven_end: u64,
     /// The shortest length to which the file may be cut.
     cut_len_min: u64,
 }
 
 impl Default for StoredForm {
-    /// They are stored as they are.
+    /// The contents are stored unchanged, without encryption.
     fn default() -> StoredForm {
         StoredForm { head_bytes: 0, decode: <[u8]>::to_vec }
     }
@@ -115,7 +115,8 @@ pub(super) fn rot(state: &mut State, rot: Rot, kind: FileKind) -> Option<Damaged
             let last_batch: Vec<u64> =
                 chosen.in_use.iter().copied().filter(|it| chosen.proven_end <= *it).collect();
             let in_last_batch = !last_batch.is_empty() && rng.coin();
-            // A quarter of the others are in the header, which is small but identifies the file.
+            // A quarter of the other flips are in the header, which is small but identifies the
+            // file.
             let sector = match chosen.in_use.first() {
                 _ if in_last_batch => *rng.pick(&last_batch),
                 Some(header) if rng.below(4) == 0 => *header,
@@ -162,7 +163,7 @@ fn candidates(state: &State, kind: FileKind) -> Vec<Candidate> {
         if kind == FileKind::Wal && last_used.as_ref().is_none_or(|last| last <= path) {
             let tail = file.durable();
             proven_end = end_of_proven(&tail, state.stored_form);
-            // No batch is cut off. Otherwise the next write could restore the length of the file,
+            // Never cut off a batch. Otherwise the next write could restore the length of the file,
             // and nobody could detect that the batch is missing.
             cut_len_min = end_of_use(&file.live).max(end_of_use(&tail));
         }
@@ -207,7 +208,8 @@ fn is_segment(path: &str) -> bool {
     path.starts_with("wal/") && path.ends_with(".log")
 }
 
-/// The last segment that contains a durable batch. It proves everything in the segments before it.
+/// The last segment that contains a durable batch. That batch proves that all earlier segments were
+/// synced.
 fn last_used_segment(state: &State) -> Option<String> {
     let first_batch = state.stored_form.head_bytes / SECTOR_BYTES as u64 + SECTORS_PER_PAGE;
     let segments = state.durable.names.iter().rev().filter(|(path, _)| is_segment(path));
@@ -239,8 +241,8 @@ fn end_of_use(contents: &Contents) -> u64 {
     contents.sectors_in_use().last().map_or(0, |(sector, _)| (sector + 1) * SECTOR_BYTES as u64)
 }
 
-/// Flips a bit of a byte that is not zero, and returns its position in the sector. A sector that is
-/// not proven never becomes all zero.
+/// Flips a bit of a byte that is not zero, and returns the bit's position in the sector. A sector
+/// that is not proven never becomes all zero.
 fn flip(file: &mut File, sector: u64, is_proven: bool, random: u64) -> u64 {
     let mut bytes: Sector = *file.live.sector(sector).expect("the sector is in use");
     let from = random as usize % SECTOR_BYTES;
@@ -259,8 +261,8 @@ fn flip(file: &mut File, sector: u64, is_proven: bool, random: u64) -> u64 {
     at as u64 * 8 + bit
 }
 
-/// The sectors whose last write may have gone to `target` by mistake: the inode of the file, the
-/// number of the sector, and whether the sector may lose that write.
+/// The sectors whose last write may have gone to `target` (inode, sector number) by mistake. Each
+/// is returned as (inode, sector number, whether the sector may lose that write).
 fn misdirection_sources(state: &State, target: (u64, u64)) -> Vec<(u64, u64, bool)> {
     let at_target = state.files[&target.0].live.sector(target.1);
     let kinds = [FileKind::Wal, FileKind::Snapshot, FileKind::Meta];
@@ -278,8 +280,8 @@ fn misdirection_sources(state: &State, target: (u64, u64)) -> Vec<(u64, u64, boo
             }
         }
     }
-    // A misdirected write is missing where it belongs. If no sector may lose its last write, the
-    // drive is assumed to have written it to both places.
+    // A misdirected write never reaches its intended sector, so prefer sectors that may lose their
+    // last write. If there are none, the drive is assumed to have written to both places.
     if sources.iter().any(|source| source.2) {
         sources.retain(|source| source.2);
     }

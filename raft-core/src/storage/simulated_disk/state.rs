@@ -35,7 +35,8 @@ pub(super) struct State {
     pub(super) planned_faults: Vec<PlannedFault>,
     /// How many bytes are free; `None`: no limit.
     pub(super) free: Option<u64>,
-    /// Files of this kind find room all the same.
+    /// Which files are exempt from the `free` limit: snapshots (`FileKind::Snapshot`), or all other
+    /// files (any other kind).
     pub(super) room_for: Option<FileKind>,
     pub(super) hold_syncs: bool,
     /// The files whose syncs wait because of `hold_syncs`.
@@ -48,7 +49,8 @@ pub(super) struct State {
     history: XxHash64,
 }
 
-/// The random streams of the disk. They are independent, so that one does not change another.
+/// The random streams of the disk. They are independent, so a draw from one stream does not affect
+/// the others.
 pub(super) struct RandomStreams {
     pub(super) crash: Rng,
     pub(super) fault: Rng,
@@ -73,7 +75,7 @@ pub(super) struct PlannedFault {
     nth: u64,
 }
 
-/// The most operations that are kept in the log.
+/// The maximum number of operations kept in `State::log`.
 const LOG_OPS_MAX: usize = 1000;
 
 impl State {
@@ -192,13 +194,13 @@ impl State {
         if self.free == Some(0) && !self.has_room_for(path) { Err(full()) } else { Ok(()) }
     }
 
-    /// Whether this file finds room even on a full disk.
+    /// Whether this file may be created and grow even on a full disk.
     fn has_room_for(&self, path: &str) -> bool {
         let is_snapshot = path.starts_with("snap/");
         self.room_for.is_some_and(|kind| is_snapshot == (kind == FileKind::Snapshot))
     }
 
-    /// Takes free bytes for a file that grows. Returns how many are missing.
+    /// Takes free bytes for a file that grows. Returns how many of `bytes` did not fit.
     pub(super) fn take_free(&mut self, path: &str, bytes: u64) -> u64 {
         if self.has_room_for(path) {
             return 0;
@@ -309,7 +311,7 @@ pub(super) fn full() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk")
 }
 
-/// The error of every call of a process that has ended. No other error has this kind.
+/// The error that every call returns after its process has ended. No other error has this kind.
 fn gone() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the process has ended")
 }

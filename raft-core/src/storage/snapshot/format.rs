@@ -1,4 +1,5 @@
-//! The bytes of a snapshot file. Pure functions that never access a file.
+//! The bytes of a snapshot file. Pure functions that never access a file. The state machine returns
+//! its snapshot as a sequence of byte strings, called *pieces*.
 //!
 //! ```text
 //! file = header | body
@@ -38,7 +39,7 @@ use crate::storage::format::{crc_without_field, u32_at, u64_at};
 use crate::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use crate::write::SnapshotMeta;
 
-/// The newest format of a snapshot file, and the one written.
+/// The newest snapshot format that this program reads, and the one it writes.
 pub const FORMAT: u32 = 1;
 
 /// The length of the header is a multiple of this, in bytes.
@@ -55,7 +56,7 @@ const CRC_AT: usize = 36;
 const META_AT: usize = 40;
 const HEADER_BYTES_MAX: usize = codec::HEAD_BYTES_MAX + PAGE_BYTES;
 
-/// The cluster and the node to which files belong. Files of others are refused.
+/// The cluster and the node to which files belong. Files with a different owner are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileOwner {
     /// The cluster.
@@ -65,7 +66,7 @@ pub struct FileOwner {
 }
 
 impl FileOwner {
-    /// Fails if `file` belongs to another cluster or node, `found`.
+    /// Fails if `found`, the owner recorded in `file`, is another cluster or node.
     pub(in crate::storage) fn check(
         self,
         found: FileOwner,
@@ -152,7 +153,7 @@ pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
     Ok(length)
 }
 
-/// Decodes a header, if it is undamaged and our own. `file` is its name, for messages.
+/// Decodes a header, if it is undamaged and belongs to `owner`. `file` is its name, for messages.
 pub fn decode_header(
     bytes: &[u8],
     owner: FileOwner,
@@ -163,7 +164,7 @@ pub fn decode_header(
         let expected = format!("CRC {computed:08x} of the header");
         return Err(StorageError::damage(file, CRC_AT as u64, expected, format!("{stored:08x}")));
     }
-    // The CRC holds, so the bytes are as some version of this program wrote them.
+    // The CRC matches, so the bytes are as some version of this program wrote them.
     let format = u32_at(bytes, 8);
     if FORMAT < format {
         return Err(StorageError::NewerFormat { file: file.into(), found: format, known: FORMAT });
@@ -182,8 +183,8 @@ pub fn decode_header(
 ///
 /// # Panics
 ///
-/// When the piece is empty or longer than [`PIECE_BYTES_MAX`]: the state machine must return
-/// smaller ones.
+/// When the piece is empty or longer than [`PIECE_BYTES_MAX`]: the state machine must keep its
+/// pieces within these limits.
 pub fn encode_record(piece: &[u8], out: &mut Vec<u8>) {
     let fits = !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX;
     assert!(fits, "a piece has 1 to {PIECE_BYTES_MAX} bytes, not {}", piece.len());
@@ -202,7 +203,8 @@ pub fn encode_footer(footer: Footer) -> [u8; FOOTER_BYTES] {
     bytes
 }
 
-/// Decodes the beginning of a record or of the footer. `Err` is a length that no piece can have.
+/// Decodes the beginning of a record or of the footer. `Err` contains the stored length if that is
+/// too large for a piece.
 pub fn decode_record_head(bytes: &[u8]) -> Result<RecordHead, usize> {
     match u32_at(bytes, 0) as usize {
         0 => Ok(RecordHead::Footer),

@@ -4,11 +4,11 @@
 //! sends the body of such a file in *chunks*: ranges of bytes that may begin and end inside a piece
 //! ([`SnapshotStore::receive_chunk`]). In both cases the file is written under a temporary name,
 //! synced, read back and verified, and renamed; then the folder is synced. So a file with a final
-//! name was once complete, and only a fault of the disk can have damaged it since. It is checked
-//! for that whenever it is used.
+//! name was once complete, and only a fault of the disk can have damaged it since. The file is
+//! checked for damage whenever it is used.
 //!
-//! A snapshot is not valid until a mark in the log names it. The caller writes these marks, and
-//! must not remove a snapshot that is still needed.
+//! A snapshot is not valid until the log contains its *mark*, a record that names it. The caller
+//! writes these marks, and must not remove a snapshot that is still needed.
 
 mod format;
 mod read;
@@ -44,7 +44,7 @@ struct StoreInner {
     disk: Arc<dyn Disk>,
     owner: FileOwner,
     receiving: Mutex<Option<SnapshotReceiver>>,
-    /// Verified files that are being sent to followers, the latest used last.
+    /// Verified files that are being sent to followers, the most recently used last.
     sending: Mutex<Vec<SendingFile>>,
 }
 
@@ -67,7 +67,7 @@ impl SnapshotStore {
         Ok(SnapshotStore::for_reading(disk, owner))
     }
 
-    /// The snapshots on this disk, which may have none, and no folder for them. Changes nothing.
+    /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
     pub(super) fn for_reading(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
         let (receiving, sending) = (Mutex::new(None), Mutex::new(Vec::new()));
         let shared = StoreInner { disk, owner, receiving, sending };
@@ -93,7 +93,7 @@ impl SnapshotStore {
             Some(receiving) if receiving.meta() == meta => receiving.add_chunk(offset, data),
             _ => return Err(ReceiveError::Gap { expected: 0, found: offset }),
         };
-        // Whatever failed, nothing is tried again on the same file.
+        // After any disk error, discard the file instead of retrying on it.
         if let Err(ReceiveError::Storage(_)) = result {
             *receiving = None;
         }
@@ -127,8 +127,9 @@ impl SnapshotStore {
     }
 
     /// Fails if a snapshot belongs to another node or cluster (directories were mixed up) or has a
-    /// newer format (this program is too old), even if no mark in the log names it. So it also fails
-    /// if the disk cannot read a header. A damaged one is ignored here; whether that matters depends on the log.
+    /// newer format (this program is too old), even if no mark in the log names it. Also fails on
+    /// an IO error while reading a header, because the check is then impossible. A damaged header
+    /// is ignored: recovery decides from the log whether that snapshot is needed.
     pub fn refuse_foreign(&self) -> Result<(), StorageError> {
         for position in self.list()? {
             if let Err(error) = self.meta(position)
@@ -178,7 +179,8 @@ impl SnapshotStore {
     /// transfer begins, so that a damaged snapshot is never sent.
     pub fn read_chunk(&self, meta: &SnapshotMeta, offset: u64, length: u64) -> Option<Bytes> {
         let mut sending = self.shared.sending.lock().unwrap_or_else(PoisonError::into_inner);
-        // A follower may begin again because it found damage. Then the file is verified again.
+        // A follower may restart at offset 0 because it found damage. In that case do not reuse the
+        // open file, so that it is verified again.
         let usable =
             |file: &SendingFile| file.reader.meta() == meta && (offset != 0 || !file.has_begun);
         let mut read = || -> Result<Option<Bytes>, StorageError> {

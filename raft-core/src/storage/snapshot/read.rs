@@ -18,7 +18,8 @@ use crate::write::SnapshotMeta;
 /// How many bytes are read at once.
 const BUFFER_BYTES: u64 = 256 << 10;
 
-/// An open snapshot file: its meta can be read at once, its pieces one after the other.
+/// An open snapshot file: its metadata is available immediately, and its pieces (the byte strings
+/// that the state machine returned) are read one after the other.
 pub struct SnapshotReader {
     file: Box<dyn DiskFile>,
     name: String,
@@ -94,8 +95,8 @@ impl SnapshotReader {
         &self.meta
     }
 
-    /// The next piece, in a buffer of its own. `None` is the end, and means that all pieces, their
-    /// number and both digests were correct.
+    /// The next piece, in a buffer of its own. Returns `None` at the end, if all pieces, their
+    /// number and both digests (in the footer and in the header) were correct.
     pub fn next_piece(&mut self) -> Result<Option<Bytes>, StorageError> {
         let Some(record_length) = self.next_record()? else { return Ok(None) };
         let piece = Bytes::copy_from_slice(&self.unused()[RECORD_HEAD_BYTES..record_length]);
@@ -103,7 +104,8 @@ impl SnapshotReader {
         Ok(Some(piece))
     }
 
-    /// Like [`SnapshotReader::next_piece`], but without returning the piece; `false` is the end.
+    /// Like [`SnapshotReader::next_piece`], but without returning the piece; returns `false` at the
+    /// end.
     pub(super) fn check_piece(&mut self) -> Result<bool, StorageError> {
         let Some(record_length) = self.next_record()? else { return Ok(false) };
         self.take_record(record_length);
@@ -115,8 +117,8 @@ impl SnapshotReader {
         Ok(self.meta)
     }
 
-    /// Reads the next record into the buffer, checks its CRC, and returns its length. `None` is the
-    /// end, and means that everything was correct.
+    /// Reads the next record into the buffer, checks its CRC, and returns its length. Returns
+    /// `None` at the end, if everything was correct.
     fn next_record(&mut self) -> Result<Option<usize>, StorageError> {
         if self.ended {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! Receives the leader's snapshot: takes chunks of its body, and creates a verified file with a
-//! header of our own.
+//! Receives the leader's snapshot: takes chunks of its body, and creates a verified file with this
+//! node's own header.
 
 use std::error::Error;
 use std::fmt;
@@ -23,7 +23,7 @@ pub enum ReceiveError {
         /// The offset of the chunk.
         found: u64,
     },
-    /// The bytes do not match the meta.
+    /// The bytes do not match the snapshot's `SnapshotMeta`.
     Refused(Malformed),
     /// Our own disk failed.
     Storage(StorageError),
@@ -40,7 +40,8 @@ pub(super) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Creates the file and writes its header now, so that there is certainly room for it.
+    /// Creates the file and writes its header now, so that the disk cannot run out of room for the
+    /// header later.
     pub(super) fn begin(
         snapshots: &SnapshotStore,
         meta: &SnapshotMeta,
@@ -84,8 +85,8 @@ impl SnapshotReceiver {
         self.tmp.sync()?;
         match SnapshotReader::open(&self.snapshots, self.tmp.path())?.verify() {
             Ok(_) => {}
-            // The damage may be on our disk, on the sender's, or in between: it has to be sent
-            // again in any case.
+            // The damage may be on our disk, on the sender's, or in the network: the snapshot has
+            // to be sent again in any case.
             Err(StorageError::Damage { offset, expected, found, .. }) => {
                 let text = format!("byte {offset} of the file: expected {expected}, found {found}");
                 return Err(ReceiveError::Refused(Malformed::new(text)));
@@ -97,8 +98,8 @@ impl SnapshotReceiver {
 }
 
 impl ReceiveError {
-    /// No bytes of the snapshot `meta` were received. `other` is one that is being received
-    /// instead.
+    /// No bytes of the snapshot `meta` were received. `other` is the snapshot that is being
+    /// received instead.
     pub(super) fn not_received(meta: &SnapshotMeta, other: Option<LogPosition>) -> ReceiveError {
         let instead = other.map_or(String::new(), |position| format!(", but some of {position}"));
         let text = format!("no bytes of snapshot {} were received{instead}", meta.position);

@@ -1,5 +1,6 @@
-//! Writes a snapshot of our own state: takes pieces, and creates a verified file. The work is
-//! divided into short calls, so that the caller can pause or stop between them.
+//! Writes a snapshot of our own state: takes the state machine's *pieces* (byte strings), and
+//! creates a verified file. The work is divided into short calls, so that the caller can pause or
+//! stop between them.
 
 use std::hash::Hasher;
 
@@ -60,7 +61,7 @@ impl SnapshotWriter {
     ///
     /// # Panics
     ///
-    /// When it is empty or longer than `PIECE_BYTES_MAX`.
+    /// When the piece is empty or longer than `PIECE_BYTES_MAX`.
     pub fn write_piece(&mut self, piece: &[u8]) -> Result<(), StorageError> {
         let before = self.buffer.len();
         encode_record(piece, &mut self.buffer);
@@ -81,8 +82,8 @@ impl SnapshotWriter {
         sealed.publish()
     }
 
-    /// Writes and syncs the rest of the file. It still has to be read back, and has no final name
-    /// yet.
+    /// Writes and syncs the rest of the file. The file still has to be read back, and has no final
+    /// name yet.
     pub fn seal(mut self) -> Result<SealedSnapshot, StorageError> {
         let footer = Footer { pieces: self.pieces, digest: self.digest.finish() };
         let footer = encode_footer(footer);
@@ -113,9 +114,9 @@ impl SnapshotWriter {
     }
 }
 
-/// A snapshot that is written and synced, and has to be read back, because a disk may return other
-/// bytes than it was given. If it is dropped before [`SealedSnapshot::publish`], its file is
-/// removed.
+/// A snapshot that is written and synced, and has to be read back, because a disk may return
+/// different bytes from those written. If it is dropped before [`SealedSnapshot::publish`], its
+/// file is removed.
 pub struct SealedSnapshot {
     tmp: TemporaryFile,
     reader: SnapshotReader,
@@ -123,7 +124,7 @@ pub struct SealedSnapshot {
 }
 
 impl SealedSnapshot {
-    /// Reads the next piece back and checks it; `false` is the end, and means that all were
+    /// Reads the next piece back and checks it; returns `false` at the end, if all pieces were
     /// correct.
     pub fn check_piece(&mut self) -> Result<bool, StorageError> {
         self.is_checked = !self.reader.check_piece()?;
@@ -153,7 +154,7 @@ pub(super) struct TemporaryFile {
 }
 
 impl TemporaryFile {
-    /// Replaces a file that a crash may have left.
+    /// Creates the file, replacing any file that a crash has left at `path`.
     pub(super) fn create(
         snapshots: &SnapshotStore,
         path: String,
@@ -169,7 +170,8 @@ impl TemporaryFile {
         &self.path
     }
 
-    /// Also syncs after each slice, so that other files never wait long for the disk.
+    /// Writes `bytes`, and syncs after every `SLICE_BYTES`, so that other files never wait long for
+    /// the disk.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         let written = self.file.write_at(offset, bytes);
         written.map_err(self.snapshots.disk().failed("write", &self.path))?;

@@ -18,8 +18,8 @@ use raft_core::types::{LogPosition, NodeId};
 /// A test that waits longer than this has failed.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A state machine that stores all commands. Its reply is their number. It panics when it applies
-/// the command `panic`.
+/// A state machine that stores all commands and replies with how many it has stored. It panics when
+/// it applies the command `panic`.
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub commands: Vec<Bytes>,
@@ -121,7 +121,7 @@ pub fn apply(node: &Handle<Ledger>, command: &str) -> usize {
     }
 }
 
-/// The node that leads and is ready, if there is one among these.
+/// Returns the node in `nodes` that leads and is ready, if any.
 pub fn leader<S: StateMachine>(nodes: &[Handle<S>]) -> Option<&Handle<S>> {
     nodes.iter().find(|node| {
         let status = node.status();

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 
-/// What one node has applied.
+/// The commands that one node has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct App {
     pub commands: Vec<(LogPosition, Bytes)>,
@@ -28,7 +28,7 @@ impl App {
 }
 
 impl StateMachine for App {
-    /// How many commands there are.
+    /// The number of commands applied so far.
     type Reply = usize;
 
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> usize {
@@ -40,7 +40,7 @@ impl StateMachine for App {
         Box::new(self.pieces().into_iter())
     }
 
-    /// Refuses a snapshot with the command `bad`.
+    /// Refuses a snapshot that contains the command `bad`, so that tests can make a restore fail.
     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
         match step {
             Restore::Begin => self.restored.clear(),

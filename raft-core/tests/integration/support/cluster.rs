@@ -1,6 +1,10 @@
-//! A simulated cluster in one thread: the replicas of the daemon, their storage on simulated disks,
-//! and a network. Messages are delivered, disks sync and time passes only when the caller requests
-//! it. After every step, the invariants of the core and the safety properties of the whole cluster are checked.
+//! A simulated cluster in one thread: the same replicas as in the daemon, their storage on
+//! simulated disks, and a network. Messages are delivered, disks sync and time passes only when the
+//! caller asks. After every step, the invariants of the core and the safety properties of the whole
+//! cluster are checked.
+//!
+//! The *work* of a replica is the output of its steps: writes, messages, answers and background
+//! jobs. A test can *hold* (postpone) messages and each kind of work; see `Hold`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +40,7 @@ pub struct Cluster {
     pub wire: Vec<Flight>,
     /// Links that lose all messages, as (from, to).
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Messages that match one of these are delivered only by [`Cluster::receive`].
+    /// Patterns of messages that `settle` and `run` do not deliver.
     pub held: Vec<Pattern>,
     pub safety: SafetyChecker,
     /// The lines of the transcript that were not printed yet.
@@ -60,7 +64,7 @@ pub struct Cluster {
     /// The commit index when each read began. The read must not be answered from an older state.
     read_floors: BTreeMap<u64, Index>,
     messages_sent: u64,
-    /// The number of requests so far. The last one has this number.
+    /// The number of requests so far, which is also the number of the latest request.
     requests: u64,
 }
 
@@ -132,14 +136,16 @@ impl Cluster {
             return self.carry_out(id);
         }
         node.work_of_several_steps = true;
-        // The leader may step down before its work is taken, so keep its status at the commit.
+        // The leader may step down before its work is taken. Remember the status that it had when
+        // it committed, for the safety check.
         let status = replica.raft().status();
         if node.status_at_commit.is_none() && status.role == RoleName::Leader {
             node.status_at_commit = Some(status).filter(|status| committed < status.committed);
         }
     }
 
-    /// Takes the work of a replica and distributes it.
+    /// Takes the work of a replica, checks it, and passes it to the disk, the network and the
+    /// clients.
     pub fn carry_out(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a node of this cluster");
         let Some(replica) = node.replica.as_mut() else { return };
@@ -148,7 +154,7 @@ impl Cluster {
         invariants::check(replica.raft());
         let (status, has_ended) = (replica.raft().status(), replica.has_ended());
         if self.keeps_transcript {
-            // `send` writes the lines about messages, because it marks lost ones.
+            // Skip notes about messages: `send` prints those, because it knows which are lost.
             let is_message =
                 |text: &str| text.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("-> "));
             let notes = work.notes.iter().filter(|note| !is_message(&note.text));
@@ -184,8 +190,8 @@ impl Cluster {
         });
     }
 
-    /// Checks that the state machine got exactly the committed commands. Before this step it had
-    /// applied the log up to `applied_before`, and had `commands_before` commands.
+    /// Checks that the state machine got exactly the committed commands. Before this step, the node
+    /// had applied the log up to `applied_before`, and had `commands_before` commands.
     fn check_applied(&mut self, id: NodeId, applied_before: Index, commands_before: usize) {
         let replica = self.replica(id);
         let applied = applied_before.0 + 1..=replica.applied().0;
@@ -207,8 +213,8 @@ impl Cluster {
     fn send(&mut self, sender: &Status, messages: Vec<Message>) {
         let work_of_several_steps = std::mem::take(&mut self.node(sender.id).work_of_several_steps);
         for message in messages {
-            // Work of several steps may contain answers of an earlier term. They are correct, but
-            // cannot be checked against the current state of the disk.
+            // Work collected over several steps may contain messages from an earlier term. They are
+            // correct, but cannot be checked against the current state of the disk.
             if !work_of_several_steps || sender.term <= message.term {
                 let same_term = message.term == sender.term;
                 assert!(same_term, "{} sends a message of an earlier term", sender.id);

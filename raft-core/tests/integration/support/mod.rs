@@ -3,7 +3,8 @@
 //!
 //! `cluster` runs the cluster. `node` is one node, with its `app` (the state machine) and its
 //! `storage`, and `wire` has the messages between nodes. `safety` checks the safety properties.
-//! `script` runs the commands of stories; `words` parses them, and `print` formats the transcript.
+//! `script` runs the commands of stories (scripted tests, such as those in `tests/stories`);
+//! `words` parses the arguments, and `print` formats the transcript.
 
 pub mod app;
 pub mod cluster;

@@ -1,6 +1,6 @@
 //! One node of the simulated cluster: the real replica, and the real storage on a simulated disk.
-//! The work that a real node does on other threads (syncs, and reading and writing snapshots) waits
-//! here until the cluster runs it.
+//! The work that a real node does on other threads (syncs, and reading and writing snapshots) is
+//! queued until the cluster runs it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -43,10 +43,10 @@ pub struct Node {
     /// The number of snapshots from a leader that replaced a state that was not empty.
     pub snapshots_installed: u64,
     pub starts: u64,
-    /// While `Hold::Effects` is set: the status at the first commit as the leader. The node may
-    /// have lost this role before its work is taken.
+    /// While `Hold::Effects` is set: the status that the node had when it first committed as
+    /// leader. The safety check needs it, because the node may step down before its work is taken.
     pub status_at_commit: Option<Status>,
-    /// Whether the next work of the replica may come from several steps.
+    /// Whether the next `take_work` may return the output of several steps.
     pub work_of_several_steps: bool,
     last_write: WriteId,
 }
@@ -56,10 +56,10 @@ pub struct Node {
 pub enum Hold {
     /// Syncing its log.
     Sync,
-    /// Taking the work of the replica, which contains the effects of its steps. While this is held,
-    /// the effects of several steps are collected, as in a group commit.
+    /// Carrying out the effects of the replica's steps (writes, messages, answers). While this is
+    /// held, the effects of several steps accumulate, as in a group commit.
     Effects,
-    /// Reading chunks for followers.
+    /// Reading snapshot chunks for followers.
     Chunks,
     /// Restoring a snapshot.
     Restore,
@@ -147,7 +147,7 @@ impl Node {
         self.replica = Some(replica);
     }
 
-    /// The machine loses power. The first `kept` of the waiting writes have still reached the disk.
+    /// The machine loses power. The first `kept` of the waiting writes survive.
     pub fn crash(&mut self, kept: usize) {
         if self.storage.is_some() {
             self.waiting.truncate(kept);

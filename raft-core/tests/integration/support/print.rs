@@ -1,4 +1,7 @@
 //! Formats messages, writes and answers for transcripts.
+//!
+//! Most doc comments below are sample output. `6@2` is the entry at index 6 with term 2, and `n1@2`
+//! is node 1 in term 2.
 
 use raft_core::consensus::event::{
     MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
@@ -85,7 +88,7 @@ pub fn range(entries: &[Entry]) -> String {
     }
 }
 
-/// `5@2 put a`
+/// `5@2 a`, for the command `a`
 pub fn entry(entry: &Entry) -> String {
     match &entry.payload {
         Payload::Noop => format!("{entry} noop"),

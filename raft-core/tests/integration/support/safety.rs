@@ -3,7 +3,7 @@
 //! before the sync that the answer depends on.
 //!
 //! The checks use only the inputs and outputs of replicas and the content of the disks, not the
-//! internal state of the core. So they do not repeat its mistakes.
+//! internal state of the core. So a bug in the core cannot also mislead the checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +20,13 @@ use super::storage::Model;
 /// The nodes on whose disks an entry is synced.
 pub type Holders = BTreeSet<NodeId>;
 
-/// The history of the cluster, as far as the checks need it, and the checks.
+/// Checks the safety properties, and records as much of the cluster's history as that requires.
 #[derive(Default)]
 pub struct SafetyChecker {
     leaders: BTreeMap<Term, NodeId>,
     grants: BTreeMap<(NodeId, Term), NodeId>,
-    /// Each entry that was ever written, with the position of the one before it. If these are the
-    /// same on all nodes, Log Matching follows by induction.
+    /// Each entry that was ever written: the position of its predecessor, and its payload. If all
+    /// nodes agree on both, Log Matching follows by induction.
     chain: BTreeMap<LogPosition, (LogPosition, Payload)>,
     /// Committed entries from index 1 on, each with the term of the leader that committed it.
     committed: Vec<(LogPosition, Term)>,
@@ -124,13 +124,13 @@ impl SafetyChecker {
     }
 
     /// Checks that a message claims only what is synced. `synced` is the state on the disk of the
-    /// sender, and `live` its state after all pending writes.
+    /// sender, and `live` is that state after all pending writes.
     pub fn check_message(&mut self, message: &Message, synced: &Model, live: &Model) {
         let Message { from, to, term, .. } = *message;
         let durable = |index: Index, what: &str| {
-            let (there, here) = (synced.entry(index), live.entry(index));
-            let holds =
-                synced.covers(index) || there.is_some() && (there == here || index <= live.start());
+            let (on_disk, latest) = (synced.entry(index), live.entry(index));
+            let holds = synced.covers(index)
+                || on_disk.is_some() && (on_disk == latest || index <= live.start());
             assert!(
                 holds,
                 "{from} sends {what} {index}, but has synced only up to {}",
@@ -185,7 +185,8 @@ impl SafetyChecker {
     }
 
     /// Checks the leadership and the commit index of a node. `status_at_commit` is its status when
-    /// it committed, and `holders` returns the nodes that have synced an entry.
+    /// it committed, `live` is its disk after all pending writes, and `holders` returns the nodes
+    /// that have synced an entry.
     pub fn check_status(
         &mut self,
         status: &Status,
@@ -260,8 +261,8 @@ impl SafetyChecker {
     }
 }
 
-/// The membership before the newest one of a leader if that is not committed: the leader may have
-/// appended it right after the commit that is checked.
+/// The latest committed membership of a leader. A commit may have been counted against this
+/// membership, because the leader can append a newer one right after committing.
 fn membership_before(live: &Model, status: &Status) -> Membership {
     let covered = live.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
     let in_log = live.log.iter().filter_map(|entry| match &entry.payload {

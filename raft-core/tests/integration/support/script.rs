@@ -1,5 +1,5 @@
-//! The commands of stories. [`COMMANDS`] lists them. A [`Story`] runs them on a [`Cluster`] and
-//! collects the transcript.
+//! The commands of stories, which are scripted tests of a simulated cluster. [`COMMANDS`] lists the
+//! commands. A [`Story`] runs them on a [`Cluster`] and collects the transcript.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,11 +25,11 @@ use super::words::{
     voters, words_with,
 };
 
-/// All commands, one per line.
+/// All commands, one per line. `3@2` is the entry at index 3 with term 2.
 ///
-/// A message pattern is a link (`1->2`, `1->*` or `*->2`), a kind, or both. Kinds are `append`,
-/// `ack`, `heartbeat`, `vote`, `pre-vote`, `snapshot`, `campaign-now`, `read-index`, their
-/// `-reply`, and the names in `Body::kind`.
+/// A message pattern is a link (`1->2`, `1->*` or `*->2`), a kind, or both. A kind is a name from
+/// `Body::kind`, such as `heartbeat` or `vote-reply`, or one of the short names `append`, `ack`,
+/// `vote`, `snapshot` and `campaign-now`.
 pub const COMMANDS: &str = "
 cluster N                    creates N nodes in term 1, whose logs have the membership at 1@1
 voters 1 2 [outgoing ..] [learners ..]     the membership at 1@1 of nodes that `node` creates
@@ -37,7 +37,8 @@ node N [term=T] [vote=N] [log=1,1,2] [snapshot=I@T] [at I voters .. ]
                              creates a node with this log, given by the term of each entry;
                              `at 3 voters 1 2 ...` makes entry 3 a membership; `empty`: no log
 config NAME=VALUE            a setting of nodes that are created later
-campaign N                   time passes only for N, until it starts an election
+campaign N                   moves the shared clock to the next deadline of N and wakes only N,
+                             which starts an election
 lead N                       elects N in the next term; the transcript has only the result
 put N WORD.. | put N size=B  proposes commands to N
 read N                       reads at N
@@ -51,32 +52,34 @@ corrupt PATTERN              changes a byte in each matching snapshot chunk
 hold PATTERN | free [PATTERN]   `settle` and `run` do not deliver held messages
 cut 1->2 | cut 1 2 | cut 1   cuts links: in one direction, in both, or all links of a node
 heal                         restores all links
-hold-sync N / free-sync N    the disk of N does not sync by itself / syncs again
+hold-sync N                  the disk of N syncs only on `sync`, until `free-sync N`
 sync N [one]                 syncs all waiting writes of N, or the oldest one
-slow | immediate             jobs and syncs run only by `work` and `sync` / after each command
+slow                         jobs and syncs no longer run after each command; see `work`, `sync`
+immediate                    jobs and syncs run after each command (the default)
 work N                       runs the oldest job of N (a chunk, a restore, a snapshot)
-hold-effects N / free-effects N   collects the effects of several steps / carries them out
-hold-chunks, hold-restore, hold-snapshot N and free-...
+hold-effects N               collects the effects of the steps of N, until `free-effects N`
+hold-chunks N | hold-restore N | hold-snapshot N
+                             postpones that kind of job, until the matching `free-... N`
 crash N [kept=K]             N loses power; K unsynced writes survive
 restart N
 peer-down N M                N learns that the process of M has ended
 transfer N [M]               asks N to transfer leadership to M, or to any node
 join N M [reader | for=K]    asks N to add M: as a voter, as a reader, or in place of voter K
 promote N M | remove N M     asks N to make the reader M a voter; to remove M
-move N M PORT                asks N to enter another address for M
+move N M PORT                asks N to change the address of M
 snapshot N                   asks N to take a snapshot
 lose-snapshots N             deletes the snapshot files of N
 show heartbeats | show writes
 log [N] | status [N] | peers N | applied [N] | wire | disk N
 ";
 
-/// A story while it runs.
+/// A running story.
 pub struct Story {
     pub cluster: Cluster,
     /// Whether jobs run and disks sync after each command, unless they are held.
     pub immediate: bool,
-    /// Whether it is one of `tests/stories`. A command that finds no message is a mistake there:
-    /// the story would not show what it claims to show.
+    /// Whether the story is a file in `tests/stories`. In those files, a command that matches no
+    /// message is an error: the story would not show what it claims to show.
     pub is_golden: bool,
     membership: Membership,
 }
@@ -103,12 +106,12 @@ pub fn story_config() -> Config {
     }
 }
 
-/// A new cluster of `size` nodes n1, n2 ..., without a transcript.
+/// A new cluster of `size` nodes n1, n2 ..., without a transcript. Does not wait for a leader.
 pub fn ready_cluster(size: u64) -> Cluster {
     ready_cluster_with(size, |_| {})
 }
 
-/// Like [`formed`], but `change_config` can change the settings.
+/// Like `ready_cluster`, but `change_config` can change the settings.
 pub fn ready_cluster_with(size: u64, change_config: fn(&mut Config)) -> Cluster {
     let mut story = Story::new();
     change_config(&mut story.cluster.config);
@@ -249,7 +252,8 @@ impl Story {
         self.status(node).membership.voters().iter().map(|id| id.0).collect()
     }
 
-    /// Passes a forged message to its receiver, and returns the new lines of the transcript.
+    /// Passes a forged message to its receiver, and returns the new lines of the transcript. From
+    /// then on, the transcript includes heartbeats.
     pub fn forge(&mut self, from: u64, to: u64, term: u64, body: Body) -> String {
         let (from, to) = (NodeId(from), NodeId(to));
         self.cluster.receive(Message { from, to, term: Term(term), id: 1 << 40, body });
@@ -295,13 +299,17 @@ impl Story {
         };
         let snapshot = option_text(args, "snapshot").map(|text| {
             let (index, term) = text.split_once('@').expect("snapshot=INDEX@TERM");
-            self.cover(&mut entries, at(number(index), number(term)))
+            self.replace_with_snapshot(&mut entries, at(number(index), number(term)))
         });
         self.cluster.add(node, Model::new(hard_state, entries), snapshot);
     }
 
     /// Replaces the entries up to `position` by a snapshot, and marks them as committed.
-    fn cover(&mut self, log: &mut Vec<Entry>, position: LogPosition) -> (SnapshotMeta, Bytes) {
+    fn replace_with_snapshot(
+        &mut self,
+        log: &mut Vec<Entry>,
+        position: LogPosition,
+    ) -> (SnapshotMeta, Bytes) {
         let (mut app, mut membership) = (App::default(), Membership::default());
         let count = log.iter().take_while(|entry| entry.index() <= position.index).count();
         let covered: Vec<Entry> = log.drain(..count).collect();
@@ -341,7 +349,7 @@ impl Story {
 
     // Clients and operators.
 
-    /// Lets time pass only for this node, until its next deadline.
+    /// Advances the shared clock to the next deadline of `node`, and wakes only that node.
     fn campaign(&mut self, node: NodeId) {
         self.cluster.now = self.cluster.now.max(self.cluster.replica(node).deadline());
         self.cluster.step(node, Input::Wake);
@@ -401,7 +409,7 @@ impl Story {
 
     // The network.
 
-    /// The numbers of the messages that match; with `nth=K` only that of the K-th.
+    /// The numbers of the messages in transit that match. `nth=K` selects only the K-th match.
     fn matching(&self, args: &[&str]) -> Vec<u64> {
         let pattern = pattern(args);
         let fits = self.cluster.wire.iter().filter(|flight| pattern.matches(&flight.message));

@@ -14,7 +14,7 @@ use raft_core::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// The META of a node that belongs to [`CLUSTER`].
+/// The contents of the file `META` (the node's identity) for a node that belongs to [`CLUSTER`].
 pub fn meta(node: NodeId) -> Meta {
     Meta { cluster: Some(CLUSTER), ..Meta::create(&format!("node{}", node.0), node.0) }
 }
@@ -24,7 +24,8 @@ pub fn options(seed: u64) -> StorageOptions {
     StorageOptions { segment_bytes_first: 32 << 10, segment_bytes_max: 32 << 10, seed }
 }
 
-/// Creates a snapshot of these pieces. Returns its metadata and its body, as a leader sends them.
+/// Creates a snapshot whose state consists of `pieces`. Returns its metadata and its body, as a
+/// leader sends them.
 pub fn snapshot(
     position: LogPosition,
     membership: &Membership,
@@ -60,8 +61,7 @@ impl Model {
         self.apply_except(write, &[]);
     }
 
-    /// Applies a write, except the installation of the snapshots at these positions, which were
-    /// damaged.
+    /// Applies a write, but skips the snapshots whose positions are listed in `damaged`.
     pub fn apply_except(&mut self, write: &Write, damaged: &[LogPosition]) {
         for operation in &write.snapshots {
             let (SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta)) = operation else {

@@ -5,8 +5,8 @@ use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::message::Message;
 use raft_core::types::{ClusterId, NodeId};
 
-/// Encodes and decodes a message, as on the way to another node. The codec must accept every
-/// message of the core, and not change it.
+/// Encodes and decodes a message, as on the way to another node. Every message that the consensus
+/// core sends must survive the round trip unchanged.
 pub fn through_the_codec(message: &Message) -> Message {
     let mut frame = BytesMut::new();
     encode_frame(ClusterId(7), message, &mut frame);

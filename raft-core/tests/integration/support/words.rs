@@ -1,5 +1,6 @@
-//! Parses the words of story commands (`tests/stories`), and has short functions for values that
-//! tests often use. An invalid word panics, because it is a mistake in the test.
+//! Parses the commands of stories (the scripted cluster tests in `tests/stories`), and provides
+//! short constructors for values that tests often use. An invalid word panics, because it is a
+//! mistake in the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub fn at(index: u64, term: u64) -> LogPosition {
     LogPosition::new(Index(index), Term(term))
 }
 
-/// `voters 1 2 3 outgoing 1 2 learners 4`
+/// Parses a membership such as `voters 1 2 3 outgoing 1 2 learners 4`.
 pub fn membership(words: &[&str]) -> Membership {
     let mut ids_by_role: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     let mut role = "voters";

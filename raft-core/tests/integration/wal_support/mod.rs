@@ -67,12 +67,12 @@ pub fn create(disk: &SimulatedDisk) -> Result<(), StorageError> {
     Storage::create(stored::disk_of_node(disk)?, &meta(), &options(1), first)
 }
 
-/// Opens the storage. The seed depends on the disk, so each start gets another one.
+/// Opens the storage. The seed depends on the disk, so each start gets a different seed.
 pub fn open(disk: &SimulatedDisk) -> Result<(Storage, Recovered), StorageError> {
     Storage::open(stored::disk_of_node(disk)?, &meta(), options(2 + disk.ops()))
 }
 
-/// A disk with the log of a node that has just formed.
+/// A disk with the log of a node that has just formed a cluster.
 pub fn formed() -> SimulatedDisk {
     let disk = SimulatedDisk::default();
     create(&disk).expect("a new disk");
@@ -107,7 +107,8 @@ pub fn formed_model() -> Model {
 pub enum Step {
     /// Writes all of these in one batch.
     Write(Vec<Write>),
-    /// Takes a snapshot at this position, and then writes its mark with this write id.
+    /// Takes a snapshot at this position, then records it in the log (`SnapshotWrite::Mark`) with
+    /// this write id.
     Snapshot(LogPosition, u64),
     /// Writes an empty batch, as an idle node does. It proves that the batch before it was synced.
     Idle,
@@ -122,8 +123,8 @@ pub struct Run {
     pub disk: SimulatedDisk,
     /// The state after all acknowledged writes.
     pub acknowledged: Model,
-    /// The state after an unacknowledged write, if the disk failed during it. The disk may have
-    /// either state.
+    /// If the disk failed during a write: the state including that write. Recovery may return this
+    /// state or `acknowledged`.
     pub unacknowledged: Option<Model>,
     pub error: Option<StorageError>,
 }
@@ -211,8 +212,8 @@ impl Run {
     }
 }
 
-/// Checks that the second recovery returned the same as the first. It may lack entries before the
-/// snapshot, because the first one may have removed them.
+/// Checks that the second recovery returned the same as the first. `second` may lack entries before
+/// the snapshot, because the first recovery may have removed them.
 pub fn compare_recoveries(first: &Recovered, second: &Recovered) -> Result<(), String> {
     let model = Model {
         snapshot: first.snapshot.clone(),

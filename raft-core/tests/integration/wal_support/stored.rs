@@ -1,6 +1,6 @@
-//! How the files of a node are stored on a simulated disk. Normally they are stored as they are.
-//! `encrypted_log.rs` runs the tests of the log with encrypted files. So these tests open, read and
-//! damage files with the functions here.
+//! How the files of a node are stored on a simulated disk. Normally they are stored unencrypted,
+//! but `encrypted_log.rs` reruns the log tests with encrypted files. To work in both cases, the log
+//! tests open, read and damage files through this module.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -12,13 +12,14 @@ use raft_core::storage::simulated_disk::SimulatedDisk;
 
 #[derive(Clone, Copy)]
 pub struct StoredForm {
-    /// The disk that a node uses.
+    /// Wraps the simulated disk in the `Disk` that a node uses.
     pub open: fn(&SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError>,
     /// How many bytes are stored before the contents of a file.
     pub head_bytes: u64,
-    /// The contents of a stored file.
+    /// Converts stored bytes to the contents that the node sees.
     pub decode: fn(&[u8]) -> Vec<u8>,
-    /// The stored file with these contents; the first argument is the stored file that it replaces.
+    /// Converts contents to stored bytes. The arguments are the old stored bytes and the new
+    /// contents.
     pub encode: fn(&[u8], &[u8]) -> Vec<u8>,
 }
 
@@ -33,7 +34,7 @@ thread_local! {
     };
 }
 
-/// From now on, the files in this test are stored like this.
+/// Sets how files are stored for the rest of the current test.
 #[cfg(feature = "encryption")]
 pub fn set_form(form: StoredForm) {
     FORM.set(form);

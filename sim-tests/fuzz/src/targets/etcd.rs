@@ -1,5 +1,5 @@
-//! The requests of etcd's API. A transaction contains all requests about keys. The requests that are left
-//! out have only numbers.
+//! Fuzz targets for the requests of etcd's API. `TxnRequest` covers the key-value requests, because
+//! a transaction can contain them. The request types that are not fuzzed have only numeric fields.
 
 use std::fmt::Debug;
 
@@ -8,14 +8,14 @@ use kv_proto::authority::AuthorityEraser;
 use kv_proto::encoding::{Encoding, Message, take_document, take_frame};
 use kv_proto::{AuthenticateRequest, MemberAddRequest, TxnRequest, WatchRequest};
 
-/// The input is a frame of gRPC, the message in one, or the bytes of a connection.
+/// The input is a gRPC frame, a message without its frame, or the raw bytes of a connection.
 pub fn grpc(input: &[u8]) -> bool {
     AuthorityEraser::default().erase(&mut input.to_vec());
     let framed = take_frame(&mut BytesMut::from(input), 1 << 20).ok().flatten();
     any_request(Encoding::Grpc, &framed.unwrap_or(Bytes::copy_from_slice(input)))
 }
 
-/// The body of a request to the gateway.
+/// The input is the body of a request to etcd's JSON gateway.
 pub fn json(input: &[u8]) -> bool {
     let (mut body, mut is_valid) = (Bytes::copy_from_slice(input), false);
     while let Ok(Some(document)) = take_document(&mut body) {

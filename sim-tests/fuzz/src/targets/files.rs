@@ -1,4 +1,4 @@
-//! The files of a node, and backups.
+//! Fuzz targets for the files of a node, and for backups. Each returns whether its input was valid.
 
 use std::hash::Hasher;
 
@@ -24,7 +24,7 @@ pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) 
 /// The file META.
 pub fn meta(input: &[u8]) -> bool {
     let mut file = input.to_vec();
-    // The length of the file, and that of the name.
+    // Correct the two length fields: the length of the file and the length of the name.
     for (at, others) in [(12, 0), (28, 44)] {
         if let Some(length) = file.get_mut(at..at + 4) {
             length.copy_from_slice(&(input.len().saturating_sub(others) as u32).to_le_bytes());
@@ -47,7 +47,7 @@ fn load_meta(file: &[u8]) -> bool {
     true
 }
 
-/// The log. What can be read can be opened, and opened again.
+/// The log. If `Storage::read` accepts a log, `Storage::open` must recover the same state, twice.
 pub fn log(input: &[u8]) -> bool {
     let disk = SimulatedDisk::default();
     for (number, segment) in log_segments(input).iter().enumerate() {
@@ -62,13 +62,13 @@ pub fn log(input: &[u8]) -> bool {
             segment_bytes_max: 16 << 10,
             ..StorageOptions::new(seed)
         };
-        let (_, opened) = Storage::open(disk.handle(), &meta, options).expect("it can be read");
+        let (_, opened) = Storage::open(disk.handle(), &meta, options).expect("a valid log");
         assert_eq!(opened, recovered);
     }
     true
 }
 
-/// Makes log files from the steps in the input. Each begins with a byte:
+/// Makes log files from the steps in the input. Each step begins with a byte:
 ///
 /// | byte | rest | step |
 /// |---|---|---|
@@ -79,7 +79,7 @@ pub fn log(input: &[u8]) -> bool {
 /// | 9 | position u32, u8 | a byte of the segment is replaced |
 fn log_segments(mut input: &[u8]) -> Vec<Vec<u8>> {
     let mut log = LogWriter { next_batch: 1, ..LogWriter::default() };
-    // Larger logs take longer and show nothing else.
+    // Larger logs take longer and find no additional bugs.
     while log.segments.len() < 6 && log.batches.len() < 16 * PAGE {
         if log.take_step(&mut input).is_none() {
             break;
@@ -92,7 +92,7 @@ fn log_segments(mut input: &[u8]) -> Vec<Vec<u8>> {
 #[derive(Default)]
 struct LogWriter {
     segments: Vec<Vec<u8>>,
-    /// The batches of the segment.
+    /// The encoded batches of the current segment.
     batches: Vec<u8>,
     replaced: Vec<(u32, u8)>,
     records: Vec<Record<Bytes>>,
@@ -101,7 +101,7 @@ struct LogWriter {
 }
 
 impl LogWriter {
-    /// `None` at the end of the input, or if it is invalid.
+    /// Carries out the next step. Returns `None` at the end of the input, or for an invalid step.
     fn take_step(&mut self, input: &mut &[u8]) -> Option<()> {
         match input.try_get_u8().ok()? {
             0 => self.end_batch(),
@@ -160,17 +160,17 @@ fn record_kind(byte: u8) -> Option<RecordKind> {
     })
 }
 
-/// Snapshot files. The input is a file without the zeroes at the end of its header. What can be
-/// read can be written again, with the same digest.
+/// Snapshot files. The input is a file without the zeroes at the end of its header. Rewriting a
+/// valid snapshot must give the same digest.
 pub fn snapshot_file(input: &[u8]) -> bool {
     let position = LogPosition::new(Index(5), Term(2));
     let disk = SimulatedDisk::default();
     let snapshots = SnapshotStore::open(disk.handle(), OWNER).expect("the disk works");
     disk.put("snap/5-2.snap", &snapshot_with_checksums(input));
     let Ok(meta) = snapshots.verify(position) else { return false };
-    let mut reader = snapshots.reader(position).expect("it was read before");
+    let mut reader = snapshots.reader(position).expect("the snapshot was verified");
     let mut writer = snapshots.writer(meta.position, &meta.membership).expect("the disk works");
-    while let Some(piece) = reader.next_piece().expect("it was read before") {
+    while let Some(piece) = reader.next_piece().expect("the snapshot was verified") {
         writer.write_piece(&piece).expect("the disk works");
     }
     assert_eq!(writer.finish().expect("the disk works"), meta);
@@ -203,7 +203,7 @@ fn snapshot_with_checksums(input: &[u8]) -> Vec<u8> {
         body[at + 4..at + 8].copy_from_slice(&crc);
         (at, pieces) = (end, pieces + 1);
     }
-    // The meta ends with the length and the digest of the body.
+    // The metadata in the header ends with the length and the digest of the body.
     if 56 <= header.len() {
         let at = header.len() - 16;
         header[at..at + 8].copy_from_slice(&(body.len() as u64).to_le_bytes());
@@ -221,8 +221,9 @@ fn crc_of(parts: &[&[u8]]) -> [u8; 4] {
     crc.finalize().to_le_bytes()
 }
 
-/// Snapshots of the store. They can be cut anywhere, and give the same store when it is written
-/// and read again. That store can be changed.
+/// Snapshots of the store. Restoring from two halves must give the same result as restoring from
+/// the whole input. The restored store must survive another snapshot and restore, and accept
+/// commands.
 pub fn store(input: &[u8]) -> bool {
     let whole = restore([Bytes::copy_from_slice(input)]);
     let (first, second) = input.split_at(input.len() / 2);
@@ -234,7 +235,7 @@ pub fn store(input: &[u8]) -> bool {
     let Ok(mut store) = whole else { return false };
     let mut source = store.snapshot();
     let again = restore(std::iter::from_fn(|| source.next_piece()));
-    assert_eq!(again.expect("it was read before").view(), store.view());
+    assert_eq!(again.expect("the store's own snapshot is valid").view(), store.view());
     apply_samples(&mut store);
     true
 }
@@ -261,7 +262,7 @@ fn read_backup(file: &[u8]) -> bool {
 fn backup_with_checksums(input: &[u8]) -> Vec<u8> {
     let mut file = input.to_vec();
     let mut digest = XxHash64::with_seed(0);
-    // The number of the block, and whether it is the digest.
+    // The offset and number of the current block, and whether that block holds the digest.
     let (mut at, mut number, mut is_digest) = (8usize, 0, false);
     while let Some(length) = file.get(at..at + 4) {
         let length: [u8; 4] = length.try_into().expect("four bytes");

@@ -1,4 +1,5 @@
-//! What nodes send to each other, and the commands in the log.
+//! Fuzz targets for the messages between nodes, and for the commands in the log. Each returns
+//! whether its input was valid.
 
 use std::sync::LazyLock;
 
@@ -14,7 +15,7 @@ use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
 
-/// The messages of Raft. The input is a stream of frames, or the head and the payloads of one.
+/// The messages of Raft. The input is a stream of frames, or one frame without its length and CRC.
 pub fn frames(input: &[u8]) -> bool {
     let length = (input.len() as u32).to_le_bytes();
     let mut crc = crc32fast::Hasher::new();
@@ -39,7 +40,7 @@ fn decode_frames(stream: &[u8]) -> bool {
 }
 
 /// The frames around forwarded requests and their results. The input is a stream of frames, or the
-/// content of one.
+/// content of a single frame.
 pub fn forwarding(input: &[u8]) -> bool {
     let (length, crc) = (input.len() as u32, crc32fast::hash(input));
     let stream = [&length.to_le_bytes(), &crc.to_le_bytes(), input, input].concat();
@@ -68,12 +69,12 @@ pub fn results(input: &[u8]) -> bool {
     let Ok(result) = decode_result(&Bytes::copy_from_slice(input)) else { return false };
     assert_eq!(decode_result(&encode_result(&result).to_bytes()).as_ref(), Ok(&result));
     if let Ok(Answer::Transaction(result)) = &result {
-        serde_json::to_string(&ResultJson(result)).expect("it can be answered to a client");
+        serde_json::to_string(&ResultJson(result)).expect("the result converts to JSON");
     }
     true
 }
 
-/// Commands of the log. Each has one encoding, and can be applied with the same result everywhere.
+/// Commands of the log. Each must have exactly one encoding, and applying it must be deterministic.
 pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
@@ -111,7 +112,7 @@ pub fn sample_store() -> SharedStore {
     store
 }
 
-/// Applies a few usual commands.
+/// Applies a few typical commands.
 pub fn apply_samples(store: &mut SharedStore) {
     let mut apply = |command| store.apply(LogPosition::new(Index(1), Term(1)), &command);
     for id in [0, 7] {

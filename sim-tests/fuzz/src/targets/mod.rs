@@ -1,9 +1,9 @@
-//! The fuzz targets: one function for each decoder of bytes from outside. A target panics when a
-//! decoder does, and when a value that was decoded breaks a property, usually that it survives
-//! being encoded again. `docs/fuzzing.md` says how to run them.
+//! The fuzz targets: one function for each decoder of bytes from outside. A target panics if the
+//! decoder panics, or if a decoded value fails a check, usually an encode/decode round trip.
+//! `docs/fuzzing.md` says how to run the targets.
 //!
-//! Random changes of a file with checksums only test the checksums. So the targets of such formats
-//! decode each input twice: as it is, and with correct lengths and checksums.
+//! In a format with checksums, random mutations would rarely get past the checksum. So the targets
+//! for such formats also decode the input with corrected lengths and checksums.
 
 pub mod etcd;
 pub mod files;
@@ -41,7 +41,7 @@ pub const TARGETS: [(&str, Target); 20] = [
     ("etcd-json", etcd::json),
 ];
 
-/// What a target may allocate for an input, all allocations together.
+/// The limit on the sum of all allocations that a target makes for one input.
 const ALLOCATED_BYTES_MAX: usize = 64 << 20;
 
 #[global_allocator]

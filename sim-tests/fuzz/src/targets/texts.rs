@@ -1,4 +1,5 @@
-//! Texts from clients, operators and other clusters.
+//! Fuzz targets for text from clients, operators and other clusters. Each returns whether its input
+//! was valid.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -20,11 +21,12 @@ use raft_core::types::ClusterId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Transactions in JSON. What is read can be encoded for the log, and written as JSON again.
+/// Transactions in JSON. A parsed transaction must survive round trips through the log encoding and
+/// through JSON.
 pub fn transaction(input: &[u8]) -> bool {
     let Ok(command) = parse(input) else { return false };
     let encoded = command.encode();
-    // Those with too many levels are refused before they are in the log.
+    // Decoding fails for transactions that are nested too deeply; they never reach the log.
     if let Ok(decoded) = LogCommand::decode(&encoded) {
         assert_eq!(decoded, LogCommand::Transaction(command.clone(), encoded.len()));
     }
@@ -55,7 +57,7 @@ pub fn redirect(input: &[u8]) -> bool {
     true
 }
 
-/// The membership tables of the CARP draft.
+/// Membership tables in the format of the Internet draft on CARP (Cache Array Routing Protocol).
 pub fn carp_table(input: &[u8]) -> bool {
     let Ok(table) = MembershipTable::parse(input) else { return false };
     if let Ok(text) = table.to_text() {
@@ -92,7 +94,7 @@ pub fn headers(input: &[u8]) -> bool {
     revisions.is_some() || credentials.is_some() || next.is_some() || is_node
 }
 
-/// The small bodies in JSON: about leases and members, and what a node says about itself.
+/// Small JSON bodies: lease and member requests, and the `Hello` in which a node describes itself.
 pub fn bodies(input: &[u8]) -> bool {
     let is_admitted = |hello: Hello| {
         admit(&hello, ClusterId(1), &Membership::default(), true, |_| Duration::ZERO).is_ok()
@@ -106,7 +108,7 @@ pub fn bodies(input: &[u8]) -> bool {
 
 fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
     let body: T = serde_json::from_slice(input).ok()?;
-    let again = serde_json::to_vec(&body).expect("it can be written");
+    let again = serde_json::to_vec(&body).expect("a parsed body can be serialized");
     assert_eq!(serde_json::from_slice(&again).ok().as_ref(), Some(&body));
     Some(body)
 }

@@ -1,5 +1,7 @@
 //! Checks the rules of one cluster. This module records the state of its machines, and decides
-//! which event checks which rule; the rules themselves are in the other modules.
+//! which event checks which rule; most rules themselves are in the sibling modules. `rules.rs`
+//! defines the rule numbers (I1, I2 ...). The *plan* lists the settings, requests and faults of a
+//! simulation run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,19 +32,19 @@ use crate::watch::trace::{Exit, MachineEvent};
 /// The bounds of rule I19 are checked once in this many steps of a cluster, because that is slow.
 const STEPS_PER_BOUNDS_CHECK: u64 = 64;
 
-/// A replica has to ignore a message whose term is this much higher than any of its cluster,
+/// A replica has to ignore a message whose term is this much higher than any term in its cluster,
 /// because no cluster holds so many elections.
 pub const TERM_JUMP: u64 = 1 << 32;
 
-/// How many pieces of one snapshot may wait for a disk. The next one is sent when the last is
-/// synced, but a late copy of an earlier one may arrive too.
-const UNSYNCED_PIECES_MAX: u64 = 2;
+/// How many chunks of one snapshot may be unsynced on a disk. The leader sends a chunk when the
+/// previous chunk is synced, but a delayed duplicate of an earlier chunk may arrive too.
+const UNSYNCED_CHUNKS_MAX: u64 = 2;
 
 /// The maximum number of files in a data directory.
 const FILES_MAX: usize = 2_048;
 
-/// A snapshot that is due has to begin within this time. After a failure the core waits ten
-/// seconds.
+/// A snapshot that is due has to begin within this time. The limit allows for the ten seconds that
+/// the core waits after a failed snapshot.
 const SNAPSHOT_BEGINS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The rules for one cluster, and the state that they need.
@@ -60,15 +62,15 @@ pub struct ClusterRules<A: App> {
     /// The highest term that any node has reached.
     term: Term,
     id: Option<ClusterId>,
-    /// The plan has destroyed the data of the whole cluster, and its nodes have formed a new one.
-    /// Nothing is checked after that.
+    /// Whether the plan has destroyed the data of the whole cluster, and the nodes have formed a
+    /// new cluster. Nothing is checked after that.
     was_destroyed: bool,
     /// How many steps the replicas of the cluster have taken.
     steps: u64,
 }
 
-/// The recorded state of a disk. It belongs to the id of the disk, because a disk can be moved to
-/// another machine.
+/// The recorded state of a disk. Records are keyed by the node id stored on the disk, because a
+/// disk can be moved to another machine.
 #[derive(Debug, Default)]
 struct DiskRecord {
     /// The log after all writes that were handed to the disk, synced or not.
@@ -77,7 +79,7 @@ struct DiskRecord {
     durable: Durable,
     /// The data that the disk has to keep.
     retained: RetainedData,
-    /// The pieces that were handed to the disk and are not synced: the snapshot of each.
+    /// For each snapshot chunk that was handed to the disk but not synced: the snapshot's position.
     unsynced_chunks: Vec<LogPosition>,
     /// For each process that has run on the disk: the first and the last id of its requests.
     request_ids: Vec<(u64, u64)>,
@@ -88,23 +90,24 @@ struct DiskRecord {
 struct ProcessRecord {
     raft: RaftState,
     core_state: invariants::CoreState,
-    /// The message that the replica is processing, if it has to ignore that.
+    /// The message that the replica is processing, if the replica has to ignore it.
     ignored_message: Option<IgnoredMessage>,
     /// The requests for votes or pre-votes of its last campaign.
     campaign: Campaign,
-    /// The last snapshot that it has sent to each follower.
+    /// The last snapshot that this process has sent to each follower.
     transfers: BTreeMap<NodeId, Transfer>,
-    /// The last term that it led.
+    /// The last term in which this process was the leader.
     led: Term,
-    /// When it last got the answer to a heartbeat.
+    /// When this process last received a reply to a heartbeat.
     heartbeat_answered: Time,
-    /// The same, as it was after its last pass.
-    answered_before_pass: Time,
+    /// The value of `heartbeat_answered` at the previous `Stepped` event.
+    answered_at_last_step: Time,
     /// The newest heartbeat that each node has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
-    /// The newest message of a leader that it has received: the term and the id.
+    /// The term and id of the newest message received from a leader.
     newest_from_leader: (Term, u64),
-    /// When it had last heard from its leader, while it processes an older message of that leader.
+    /// Set while the replica processes an out-of-order message from its leader: the value of
+    /// `raft.contact()` (when it last heard from the leader) before that message.
     contact_before: Option<Option<Time>>,
     /// Since when a snapshot has been due without having begun.
     snapshot_due: Option<Time>,
@@ -115,7 +118,7 @@ struct ProcessRecord {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SnapshotWriting {
     Begun,
-    /// It was written, or could not be.
+    /// The snapshot was written, or writing it failed.
     Ended,
 }
 
@@ -124,7 +127,7 @@ enum SnapshotWriting {
 struct Campaign {
     /// The term of the requests, and whether they ask for real votes.
     kind: (Term, bool),
-    /// Whom it has asked.
+    /// The nodes that were asked.
     asked: Vec<NodeId>,
     /// The first and the last request id.
     ids: (u64, u64),
@@ -133,8 +136,8 @@ struct Campaign {
 impl Campaign {
     fn note(&mut self, Message { to, term, id, body, .. }: &Message) {
         let is_vote = matches!(body, Body::RequestVote { .. });
-        // All requests for votes in a term belong to one campaign, and requests for pre-votes do as
-        // long as their ids are consecutive.
+        // All requests for votes in a term belong to one campaign, but requests for pre-votes
+        // belong together only while their ids are consecutive.
         let is_new = !is_vote && *id != self.ids.1 + 1;
         if self.kind != (*term, is_vote) || is_new {
             *self = Campaign { kind: (*term, is_vote), asked: Vec::new(), ids: (*id, *id) };
@@ -191,7 +194,7 @@ impl<A: App> ClusterRules<A> {
         match (event, replica) {
             (MachineEvent::Started { node, recovered }, _) => {
                 if std::mem::replace(&mut self.nodes[machine], *node) != *node {
-                    // This is another disk.
+                    // A different node id means a different disk, so earlier damage does not apply.
                     self.damaged.remove(machine);
                 }
                 match (recovered, replica) {
@@ -209,7 +212,7 @@ impl<A: App> ClusterRules<A> {
             (MachineEvent::Exited(exit), _) => {
                 let has_wrong_file = view.disk(machine).wrong_file().is_some();
                 let result = self.exited(machine, exit, has_wrong_file);
-                // `Locked` ends only a second process, and the first one keeps running.
+                // `Locked` ends a second process on the same directory; the first keeps running.
                 if !matches!(exit, Exit::Locked) {
                     self.process_ended(machine);
                 }
@@ -225,7 +228,8 @@ impl<A: App> ClusterRules<A> {
                 if let Some(process) = &mut self.processes[machine]
                     && let Body::HeartbeatReply { round, .. } = message.body
                 {
-                    // A late copy of an answer says nothing about the present.
+                    // A delayed or duplicate reply does not show that the follower is still
+                    // reachable.
                     let newest = process.answered_rounds.entry(message.from).or_default();
                     if *newest < (message.term, round) {
                         *newest = (message.term, round);
@@ -296,7 +300,7 @@ impl<A: App> ClusterRules<A> {
         }
     }
 
-    /// I12: a client was answered with the state of this index.
+    /// Checks I12 (no stale reads) for an operation that was answered from the state at `index`.
     pub(super) fn answered(&mut self, op: OpId, index: Index) -> CheckResult {
         if self.was_destroyed {
             return Ok(());
@@ -304,7 +308,7 @@ impl<A: App> ClusterRules<A> {
         self.freshness.answered(op, index, self.ledger.committed())
     }
 
-    /// Remembers which disks the plan damages, and which it lets fail.
+    /// Remembers which disks the plan damages, and which it makes fail.
     pub(super) fn note_disk_fault(&mut self, fault: &Fault, on: Option<Machine>) {
         match (fault, on) {
             (Fault::Swap { one, other, .. }, _) => {
@@ -329,7 +333,7 @@ impl<A: App> ClusterRules<A> {
         }
     }
 
-    /// I7 and I14: the start has found everything that was durable.
+    /// I7 and I14: checks that a starting process has recovered everything that was durable.
     fn started(
         &mut self,
         machine: Machine,
@@ -358,7 +362,7 @@ impl<A: App> ClusterRules<A> {
             transfers: BTreeMap::new(),
             led: Term(0),
             heartbeat_answered: Time(0),
-            answered_before_pass: Time(0),
+            answered_at_last_step: Time(0),
             answered_rounds: BTreeMap::new(),
             newest_from_leader: (Term(0), 0),
             contact_before: None,
@@ -395,7 +399,8 @@ impl<A: App> ClusterRules<A> {
         }
     }
 
-    /// The replica is about to process this message. I17: its term is known to the cluster.
+    /// Called before the replica processes a message. Checks that the cluster has reached the
+    /// message's term (I17). If the message must be ignored, saves the state for `received`.
     fn delivered(
         &mut self,
         machine: Machine,
@@ -434,11 +439,13 @@ impl<A: App> ClusterRules<A> {
         Ok(())
     }
 
-    /// The replica has processed the message. I17: one that it has to ignore has changed nothing.
+    /// Called after the replica has processed a message. I17: a message that must be ignored has
+    /// changed nothing.
     fn received(&mut self, machine: Machine, raft: &Raft, pending: (usize, usize)) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if let Some(before) = process.contact_before.take() {
-            // It may have been on its way for minutes.
+            // An out-of-order message may be minutes old, so it does not show that the leader is
+            // alive.
             ensure(raft.contact() <= before, Rule::I17, || {
                 format!("{machine} takes a late message of its leader for a sign of life")
             })?;
@@ -449,8 +456,8 @@ impl<A: App> ClusterRules<A> {
         process::check_ignored(machine, (&description, because), &before, &after)
     }
 
-    /// I23: a node that no longer leads has answered the proposals of its terms once an entry of a
-    /// later term is applied, because none of them can be committed any more.
+    /// I23: once a former leader has applied an entry of a later term, it must have answered all
+    /// its proposals, because the remaining ones can never be committed.
     fn check_proposals(
         &self,
         machine: Machine,
@@ -470,7 +477,7 @@ impl<A: App> ClusterRules<A> {
         })
     }
 
-    /// Notes requests for votes. I22: no snapshot is sent again and again.
+    /// Records vote requests, and checks that snapshot chunks are not resent too often (I22).
     fn check_request(
         &mut self,
         now: Time,
@@ -504,9 +511,10 @@ impl<A: App> ClusterRules<A> {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         let disk = self.disks.entry(node).or_default();
         disk.note_install(raft);
-        // After a pause, a leader may compact its log before it reads the answers that have waited.
-        let answered = process.answered_before_pass;
-        process.answered_before_pass = process.heartbeat_answered;
+        // After a pause, a leader may compact its log before it reads the replies that queued up.
+        // So only replies from before the previous step count as contact.
+        let answered = process.answered_at_last_step;
+        process.answered_at_last_step = process.heartbeat_answered;
         let before = process.raft;
         let now = RaftState::of(raft);
         process.raft = now;
@@ -524,8 +532,8 @@ impl<A: App> ClusterRules<A> {
         let log = raft.log();
         if now.role == RoleName::Leader {
             process.led = now.hard_state.term;
-            // Before its election, a node may have removed entries that others need. And one that
-            // hears from nobody does not know what they need.
+            // Before its election, a node may have removed entries that others need. And a leader
+            // that hears from nobody does not know what its followers need. Skip both cases.
             let settings = view.plan().settings_of(machine);
             let has_contact = time < answered + settings.election_timeout_min / 4;
             if before.role == RoleName::Leader && before.start < now.start && has_contact {
@@ -561,7 +569,8 @@ impl<A: App> ClusterRules<A> {
         Ok(())
     }
 
-    /// I19, after some steps: queues, data in flight and files are bounded.
+    /// I19: queues, data in flight and files are bounded. Checked every `STEPS_PER_BOUNDS_CHECK`
+    /// steps.
     fn check_bounds(
         &mut self,
         now: Time,
@@ -575,7 +584,7 @@ impl<A: App> ClusterRules<A> {
         }
         let check = |quantity, value, most| process::check_bound(machine, quantity, value, most);
         let settings = &view.plan().settings_of(machine);
-        // A full inbox of messages, and as many requests and writes.
+        // Allow a full inbox of messages, and as many requests and writes.
         let inputs_max = 3 * InboxLimits::default().messages_max;
         check("waiting inputs", view.waiting_inputs(machine) as u64, inputs_max as u64)?;
         let (files, bytes) = view.disk(machine).used();
@@ -596,7 +605,7 @@ impl<A: App> ClusterRules<A> {
         let held = log.size_between(log.start().index.min(end), end);
         check("bytes of log in memory", held, retained.log_bytes_max(settings))?;
         if let Some(process) = &mut self.processes[machine] {
-            // After its removal, a node has no more to do.
+            // A node that was removed from the cluster need not take snapshots.
             let is_due = !process.is_writing_snapshot
                 && raft.snapshot_due().is_some()
                 && !raft.status().removed;
@@ -621,7 +630,8 @@ impl<A: App> ClusterRules<A> {
         Ok(())
     }
 
-    /// I2, I3 and I4 for a write that was handed to the disk.
+    /// Checks a write that was handed to the disk: a leader only appends (I2), logs match (I3), and
+    /// snapshots contain only committed entries (I4).
     fn write_issued(&mut self, machine: Machine, write: &Write, raft: &Raft) -> CheckResult {
         let node = self.nodes[machine];
         let disk = self.disks.entry(node).or_default();
@@ -634,7 +644,7 @@ impl<A: App> ClusterRules<A> {
         disk.unsynced_chunks.extend(snapshots::chunk_positions(write));
         if let Some(newest) = disk.unsynced_chunks.last() {
             let pieces = disk.unsynced_chunks.iter().filter(|it| *it == newest).count() as u64;
-            let most = UNSYNCED_PIECES_MAX;
+            let most = UNSYNCED_CHUNKS_MAX;
             process::check_bound(machine, "unsynced pieces of a snapshot", pieces, most)?;
         }
         for entry in &write.entries {
@@ -684,8 +694,8 @@ impl<A: App> ClusterRules<A> {
 }
 
 impl DiskRecord {
-    /// I17: a process never uses the request ids of an earlier one. Otherwise it would accept late
-    /// answers to that one.
+    /// I17: a process never uses the request ids of an earlier process. Otherwise it could accept
+    /// late replies that were meant for the earlier process.
     fn note_request(&mut self, node: NodeId, id: u64) -> CheckResult {
         let Some(((first, last), earlier)) = self.request_ids.split_last_mut() else {
             return Ok(());

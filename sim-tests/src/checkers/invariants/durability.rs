@@ -1,5 +1,5 @@
-//! I9: no message says that data is durable before the disk has synced it. I14: a process that
-//! starts finds all synced data on its disk.
+//! Two of the rules in `rules.rs`. I9: no message says that data is durable before the disk has
+//! synced it. I14: a process that starts finds all synced data on its disk.
 
 use raft_core::message::{AppendResult, Body, Message};
 use raft_core::types::{HardState, Index, LogPosition, NodeId};
@@ -22,7 +22,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// The state of the disk after a start that recovered this.
+    /// The state of the disk right after a process has started and read `recovered` from it.
     pub fn recovered(recovered: &Recovered, log: LogPositions) -> Durable {
         Durable { hard_state: recovered.hard_state, log, installing: None }
     }
@@ -46,7 +46,7 @@ impl Durable {
     /// `issued` is the log after all writes, synced or not.
     ///
     /// Damaged disks are no exception: a process can detect all damage that the simulation causes,
-    /// and has to refuse to start. A wiped disk gets a new node id, so nothing is known about it.
+    /// and has to refuse to start. A wiped disk gets a new node id, so nothing is expected of it.
     pub fn check_recovered(
         &self,
         node: NodeId,
@@ -56,7 +56,8 @@ impl Durable {
         check_hard_state(node, self.hard_state, found.hard_state)?;
         let last = self.log.last_common(issued);
         let snapshot = found.snapshot.as_ref().map(|meta| meta.position).unwrap_or_default();
-        // Entries of an older term after a snapshot conflict with it, so its installation removes them.
+        // Installing a snapshot also removes later entries of an older term, because they conflict
+        // with the snapshot.
         let covered = last.index <= snapshot.index
             || last.term < snapshot.term
             || found.entries.iter().any(|entry| entry.position == last)
@@ -92,8 +93,8 @@ pub fn check_second_recovery(node: NodeId, first: &Recovered, second: &Recovered
     })
 }
 
-/// I14: a node has started although this wrong file had replaced one of its own. That is allowed
-/// only for files that a start may ignore.
+/// I14: called when a node has started although a fault had replaced one of its files with a wrong
+/// file (see `disk.rs`). That is allowed only for files that recovery may ignore.
 pub fn check_start_with_wrong_file(machine: Machine, wrong: WrongFile) -> CheckResult {
     ensure(!wrong.must_be_refused(), Rule::I14, || {
         let WrongFile { kind, origin, .. } = wrong;
@@ -101,7 +102,7 @@ pub fn check_start_with_wrong_file(machine: Machine, wrong: WrongFile) -> CheckR
     })
 }
 
-/// I14: a node that has to refuse a wrong file does not change it.
+/// I14: a node that has to refuse a wrong file leaves that file unchanged.
 pub fn check_wrong_file_unchanged(
     machine: Machine,
     wrong: WrongFile,
@@ -325,7 +326,7 @@ mod tests {
                 check_start_with_wrong_file(machine, file).expect_err("foreign").rule,
                 Rule::I14
             );
-            assert_eq!(changed.expect_err("it was changed").rule, Rule::I14);
+            assert_eq!(changed.expect_err("the file was changed").rule, Rule::I14);
             assert!(check_wrong_file_unchanged(machine, file, true).is_ok());
         }
     }

@@ -1,17 +1,18 @@
-//! I12: a linearizable read sees every write that was acknowledged before it began.
+//! Rule I12 of `rules.rs`: a linearizable read sees every write that was acknowledged before the
+//! read began.
 
 use raft_core::types::Index;
 
 use crate::app::OpId;
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// The newest states from which one cluster has answered.
+/// Tracks, for one cluster, how recent the state behind each answer has to be.
 #[derive(Debug, Default)]
 pub struct Freshness {
     /// The highest index in any answer so far.
     highest_answered: Index,
-    /// By operation: the oldest state that may answer it. This is the highest index in any answer
-    /// before the operation began, or 0 if it may read old data.
+    /// For each operation: the lowest index from which it may be answered. This is the highest
+    /// index in any answer before the operation began, or 0 for writes and stale reads.
     index_min: Vec<Index>,
 }
 
@@ -22,8 +23,8 @@ impl Freshness {
             if is_linearizable { self.highest_answered } else { Index::ZERO };
     }
 
-    /// I12: an operation is answered with the state at `index`. The cluster has committed up to
-    /// `committed`.
+    /// Checks an operation that was answered from the state at `index`: that state must be recent
+    /// enough, and not beyond the cluster's commit index `committed`.
     pub fn answered(&mut self, op: OpId, index: Index, committed: Index) -> CheckResult {
         let index_min = self.index_min.get(op.0 as usize).copied().unwrap_or_default();
         ensure(index_min <= index, Rule::I12, || {

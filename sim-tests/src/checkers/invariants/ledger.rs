@@ -1,6 +1,6 @@
 //! The ledger records all entries that any node of a cluster ever appended, and which of them are
-//! committed. With it, the rules about leaders, logs and commits are checked: I1 to I4, I6, I10 and
-//! I11.
+//! committed. The ledger checks the rules about leaders, logs and commits: I1 to I4, I6, I10 and
+//! I11 in `rules.rs`.
 //!
 //! Log matching (I3) needs only one check for each appended entry: it has the same payload as on
 //! other nodes, and follows the same entry. By induction, all entries before it are equal too.
@@ -22,7 +22,7 @@ pub struct Ledger {
     entries: Vec<Vec<KnownEntry>>,
     /// The term of each committed entry, from index 1 on.
     committed: Vec<Term>,
-    /// For each committed entry: the term of the first node that committed it, at that time.
+    /// For each committed entry: the current term of the node that first committed it.
     committed_in: Vec<Term>,
     leaders: BTreeMap<Term, NodeId>,
     /// Memberships by the position of their entry.
@@ -49,7 +49,8 @@ impl Ledger {
         Index(self.committed.len() as u64)
     }
 
-    /// I3 and I10: a node appends this entry to its `log`.
+    /// Records that a node appends `entry` to its `log`. Checks log matching (I3) and membership
+    /// changes (I10).
     pub fn append(&mut self, node: NodeId, log: &LogPositions, entry: &Entry) -> CheckResult {
         let (at, after) = (entry.position, log.last());
         let follows = at.index == after.index.next() && after.term <= at.term;
@@ -111,7 +112,8 @@ impl Ledger {
         })
     }
 
-    /// I1, I2 and I4: this node is a leader now. `term_at` looks up terms in its log.
+    /// Checks a leader: it is the only leader of its term (I1), only appends (I2), and holds all
+    /// committed entries (I4). `term_at` looks up terms in its log.
     pub fn check_leader(
         &mut self,
         node: NodeId,
@@ -140,9 +142,10 @@ impl Ledger {
         })
     }
 
-    /// I4, I6 and I11: the commit index of this node rises from `from` to `now.committed`.
-    /// `term_at` looks up terms in its log, and `holds` says whether an entry is durable on a
-    /// member. One of the `memberships` was in force.
+    /// Records that the commit index of `node` rises from `from` to `now.committed`. Checks that
+    /// all nodes commit the same entries (I4), that a quorum of one of the `memberships` has them
+    /// on disk (I6), and that a leader counts replicas only for its own term (I11). `term_at` looks
+    /// up terms in the node's log, and `holds` says whether an entry is durable on a member.
     pub fn commit(
         &mut self,
         node: NodeId,
@@ -179,7 +182,7 @@ impl Ledger {
         ensure(!leads || at.term == now.hard_state.term, Rule::I11, || {
             format!("{node}@{} commits {at} by counting replicas", now.hard_state.term)
         })?;
-        // Counted here and not by the core, whose arithmetic may be wrong.
+        // Count the quorum without the core's code, which is under test and may be wrong.
         let has_quorum = |membership: &&Membership| {
             voter_sets(membership).into_iter().all(|voters| {
                 voters.len() / 2 < voters.iter().filter(|member| holds(**member, at)).count()
@@ -269,7 +272,7 @@ fn overlap(old: &Membership, new: &Membership) -> bool {
     })
 }
 
-/// The sets of voters that all have to decide.
+/// The sets of voters in which a quorum needs a majority: two during a joint change, otherwise one.
 fn voter_sets(membership: &Membership) -> Vec<&BTreeSet<NodeId>> {
     let sets = [membership.voters(), membership.outgoing()];
     sets.into_iter().filter(|set| !set.is_empty()).collect()
@@ -373,7 +376,7 @@ mod tests {
         assert!(ledger.append(NodeId(1), &log_ending(0, 0), &entry(1, 1, "a")).is_ok());
         assert!(ledger.append(NodeId(1), &log_ending(1, 1), &entry(2, 3, "b")).is_ok());
         assert!(ledger.append(NodeId(2), &log_ending(0, 0), &entry(1, 1, "a")).is_ok());
-        // Another term is another entry.
+        // An entry with a different term is a different entry, so its payload may differ.
         assert!(ledger.append(NodeId(2), &log_ending(0, 0), &entry(1, 2, "c")).is_ok());
         assert_eq!(
             broken_rule(ledger.append(NodeId(2), &log_ending(0, 0), &entry(1, 1, "x"))),
@@ -408,7 +411,7 @@ mod tests {
             broken_rule(other.check_leader(NodeId(2), &before, &after, log(&[1, 2]))),
             Rule::I4
         );
-        // A follower may not commit or apply another entry either.
+        // A follower may not commit or apply a conflicting entry either.
         let follows = now(RoleName::Follower, 2, 2, at(2, 2));
         assert_eq!(
             broken_rule(other.commit(NodeId(3), Index(0), &follows, &[&three], log(&[1, 2]), ALL)),

@@ -1,13 +1,13 @@
 //! The rules of Raft and of the parts around it (`rules.rs` lists them all). They are checked after
 //! every event, but only for state that has changed.
 //!
-//! Each cluster has its own [`cluster::ClusterRules`]. They turn trace events into plain values for
-//! the rules in the other modules, which do not depend on the simulation. So each rule can be
-//! tested with made-up states:
+//! Each cluster has its own [`cluster::ClusterRules`]. That type turns trace events into plain
+//! values for the rules in the other modules, which do not depend on the simulation. So each rule
+//! can be tested with made-up states:
 //!
 //! - [`ledger`]: leaders, log entries and commits (I1 to I4, I6, I10, I11)
 //! - [`raft_state`]: terms, votes and log indexes (I7, I8)
-//! - [`durability`]: promises in messages, and the data that a start finds (I9, I14)
+//! - [`durability`]: acknowledged data is synced, and is recovered after a restart (I9, I14)
 //! - [`freshness`]: linearizable reads (I12)
 //! - [`states`]: state machines (I5, I13, I14)
 //! - [`snapshots`]: how snapshots are sent (I22)
@@ -15,7 +15,7 @@
 //!   I19, I20, I21); [`cluster`] checks I23 itself
 //!
 //! I15, I16, I24 and linearizability are about requests and answers that only the application
-//! understands: `kv` checks them.
+//! understands: the module `kv` checks them.
 
 pub mod cluster;
 pub mod durability;
@@ -53,7 +53,7 @@ impl<A: App> Observer<A> for Invariants<A> {
             self.clusters = view.plan().clusters().map(|_| ClusterRules::default()).collect();
         }
         match event {
-            // Any cluster may answer the client, so all of them record the beginning.
+            // Any cluster may answer the client, so every cluster records that the operation began.
             TraceEvent::OpBegun { op, planned, request, .. } => {
                 let is_linearizable = !A::is_write(request) && planned.kind != OpKind::GetStale;
                 self.clusters.iter_mut().for_each(|it| it.freshness.begin(*op, is_linearizable));

@@ -1,5 +1,5 @@
-//! I17, I19, I20 and I21: the messages that a process has to ignore, the data that it may keep, the
-//! reasons for which it may exit, and the cluster that it may form.
+//! Rules I17, I19, I20 and I21 of `rules.rs`: the messages that a process has to ignore, the data
+//! that it may keep, the reasons for which it may exit, and the cluster that it may form.
 
 use std::collections::VecDeque;
 
@@ -69,9 +69,9 @@ impl ReplicaState {
 /// Why a replica has to ignore a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoredBecause {
-    /// Its term is older than ours, or so high that no cluster reaches it.
+    /// The message's term is older than the replica's, or so high that no cluster reaches it.
     Term,
-    /// It answers an earlier campaign, perhaps one of an earlier life of the process.
+    /// The message answers an earlier campaign, perhaps from before a restart.
     LateVote,
 }
 
@@ -107,7 +107,7 @@ pub fn check_known_term(machine: Machine, term: Term, highest: Term) -> CheckRes
 #[derive(Clone, Debug, Default)]
 pub struct RetainedData {
     /// How many bytes were ever written to the log.
-    written: u64,
+    log_bytes_written: u64,
     /// The writes that have to be kept, in order. Files are removed in this order, so everything
     /// after a kept write is kept too.
     writes: VecDeque<RetainedWrite>,
@@ -121,23 +121,23 @@ pub struct RetainedData {
 /// A write to the log that at least one of the three snapshots does not cover.
 #[derive(Clone, Copy, Debug)]
 struct RetainedWrite {
-    /// The highest index in it, even if that entry has been truncated.
+    /// The highest index in the write, even if that entry has been truncated.
     highest: Index,
-    /// How many bytes were written to the log before it.
+    /// How many bytes were written to the log before this write.
     written_before: u64,
 }
 
 impl RetainedData {
     pub fn add_write(&mut self, write: &Write) {
         if let Some(last) = write.entries.last() {
-            let write = RetainedWrite { highest: last.index(), written_before: self.written };
-            self.writes.push_back(write);
+            let written_before = self.log_bytes_written;
+            self.writes.push_back(RetainedWrite { highest: last.index(), written_before });
         }
         // The log is written in batches of whole pages. A batch has a header of less than a page,
         // and each record in it a header of less than 64 bytes.
         let page = PAGE as u64;
         let entries: u64 = write.entries.iter().map(|entry| entry.size() + 64).sum();
-        self.written += (entries + page).next_multiple_of(page);
+        self.log_bytes_written += (entries + page).next_multiple_of(page);
     }
 
     /// Notes that a snapshot of this size was written or received. It may still turn out to be
@@ -169,9 +169,9 @@ impl RetainedData {
 
     /// The largest allowed size of all files on the disk.
     pub fn disk_bytes_max(&self, settings: &Settings) -> u64 {
-        // Two are needed, one is being written, one received and one removed, and one may be
-        // damaged or unfinished for lack of space. The factor 2 leaves room for headers and
-        // checksums.
+        // Up to six snapshots: two are needed, one is being written, one is being received, one is
+        // being removed, and one may be damaged, or unfinished for lack of space. The factor 2
+        // leaves room for headers and checksums.
         let snapshots = 6 * (2 * self.body_max + (64 << 10));
         self.segment_bytes_max(settings) + snapshots
     }
@@ -180,8 +180,9 @@ impl RetainedData {
     pub fn log_bytes_max(&self, settings: &Settings) -> u64 {
         // The entry with the first membership was written before the run began.
         const FIRST_MEMBERSHIP_BYTES_MAX: u64 = 4096;
-        let before = self.writes.front().map_or(self.written, |write| write.written_before);
-        FIRST_MEMBERSHIP_BYTES_MAX + self.written - before
+        let before =
+            self.writes.front().map_or(self.log_bytes_written, |write| write.written_before);
+        FIRST_MEMBERSHIP_BYTES_MAX + self.log_bytes_written - before
             + settings.retained_bytes_min.max(settings.retained_bytes_max)
             + settings.uncommitted_bytes_max.min(1 << 20)
     }
@@ -194,18 +195,18 @@ pub fn check_bound(machine: Machine, quantity: &str, value: u64, most: u64) -> C
     })
 }
 
-/// Faults of the plan that allow a process to exit.
+/// Faults that the simulation has injected and that allow a process to exit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InjectedFaults {
     /// The disk of the process was damaged, or swapped for another one.
     pub damaged: bool,
-    /// It has failed or was full.
+    /// The disk has failed or was full.
     pub disk_fails: bool,
     /// A file of the process was replaced by a wrong one.
     pub wrong_file: bool,
 }
 
-/// I20: a process exits only because of a fault of the plan.
+/// I20: a process exits only because of an injected fault.
 pub fn check_exit(machine: Machine, exit: &Exit, injected: InjectedFaults) -> CheckResult {
     let is_allowed = match exit {
         Exit::Stopped | Exit::Locked => true,
@@ -320,8 +321,8 @@ mod tests {
         let one = retained.log_bytes_max(&settings);
         assert!((1 << 20..2 << 20).contains(&one), "the write has to be retained: {one}");
         assert!(files + (1 << 20) < retained.disk_bytes_max(&settings));
-        // The newest snapshot covers the write, but a start may need the snapshot before it, and
-        // the log after that.
+        // The newest snapshot covers the write, but a start may need the previous snapshot and the
+        // log that follows it.
         retained.add_snapshot(Index(5));
         retained.add_snapshot(Index(6));
         assert_eq!(retained.log_bytes_max(&settings), one);
@@ -335,7 +336,7 @@ mod tests {
         retained.add_write(&write(9, 1 << 20));
         retained.add_write(&write(8, 1 << 20));
         retained.add_snapshot(Index(7));
-        assert!((2 << 20..3 << 20).contains(&retained.log_bytes_max(&settings)), "two are above");
+        assert!((2 << 20..3 << 20).contains(&retained.log_bytes_max(&settings)), "two writes stay");
         (9..12).for_each(|at| retained.add_snapshot(Index(at)));
         assert_eq!(retained.log_bytes_max(&settings), nothing, "all are covered");
     }

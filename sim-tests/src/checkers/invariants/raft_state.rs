@@ -1,5 +1,5 @@
-//! I7: the term, the vote and the log indexes of a replica never go back. I8: the log indexes keep
-//! their order.
+//! Two of the rules in `rules.rs`. I7: the term, the vote and the log indexes of a replica never go
+//! back. I8: the log indexes keep their order.
 
 use raft_core::consensus::Raft;
 use raft_core::consensus::event::RoleName;
@@ -59,7 +59,7 @@ pub fn check_change(node: NodeId, before: &RaftState, now: &RaftState) -> CheckR
     })
 }
 
-/// I7 for term and vote.
+/// I7: the term never decreases, and a vote never changes within a term.
 pub fn check_hard_state(node: NodeId, before: HardState, now: HardState) -> CheckResult {
     ensure(before.term <= now.term, Rule::I7, || {
         format!("the term of {node} went back from {} to {}", before.term, now.term)
@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn i8_log_indexes_keep_their_order() {
-        // A node may apply an entry before its own disk has synced it: a quorum of others has.
+        // A node may apply an entry before its own disk has synced it, if a quorum of other nodes
+        // has.
         assert!(check(&good()).is_ok());
         let bad = [
             RaftState { start: Index(5), ..good() },

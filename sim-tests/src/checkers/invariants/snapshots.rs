@@ -1,5 +1,5 @@
-//! I22: snapshots are sent without waste. A leader does not send a chunk again while the last copy
-//! is on its way, and keeps the part of the log that the receiver needs next.
+//! Rule I22 of `rules.rs`: snapshots are sent without waste. A leader does not resend a chunk that
+//! is still in transit, and keeps the part of the log that the receiver needs next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// How many chunks may be sent again without a pause: this many, and a quarter of all chunks.
-/// Broken connections and restarts of the follower cause some.
+/// A transfer may resend this many chunks without a pause, plus a quarter of all chunks sent.
+/// Broken connections and restarts of the follower cause some resends.
 const REPEATS_MAX: u64 = 4;
 
-/// The maximum size of an entry in a plan. Logs are cut between entries, so a leader may keep this
-/// much less than its limit.
+/// The maximum size of an entry in a simulation run. Logs are cut between entries, so a leader may
+/// keep this much less than its limit.
 const ENTRY_BYTES_MAX: u64 = 32 << 10;
 
 /// A snapshot that a leader sends to a follower.
 #[derive(Debug, Default)]
 pub struct Transfer {
-    /// The snapshot.
+    /// The position of the snapshot's last entry.
     position: LogPosition,
     /// Where the last chunk began, and when it was sent.
     last: Option<(u64, Time)>,
@@ -32,7 +32,8 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// A chunk was sent. One that is sent again after a `pause` was probably lost.
+    /// Records that a chunk was sent. A resend after at least `pause` does not count as a repeat,
+    /// because the chunk was probably lost.
     pub fn sent(&mut self, now: Time, pause: Duration, meta: &SnapshotMeta, offset: u64) {
         if self.position != meta.position {
             *self = Transfer { position: meta.position, ..Transfer::default() };
@@ -61,10 +62,10 @@ impl Transfer {
     }
 }
 
-/// Checks a leader that has removed the beginning of its log, which began after `start` before. If
-/// it keeps less than its limit (`retained_bytes_max`), it must still have the entries that each
-/// reachable follower needs next: those after the snapshot that is being sent, or after what the
-/// follower has acknowledged.
+/// Checks a leader that has just compacted its log; `start` is the previous start of the log. If
+/// the leader keeps less than its limit (`retained_bytes_max`), it must still have the entries that
+/// each reachable follower needs next: those after the snapshot that is being sent, or after the
+/// follower's last acknowledged entry.
 pub fn check_kept_log(
     machine: Machine,
     raft: &Raft,
@@ -131,7 +132,7 @@ mod tests {
         let twice = || once().flat_map(|offset| [offset, offset]);
         assert!(send(1, once()).is_ok());
         assert!(send(1, once().chain(once())).is_ok(), "the receiver has lost everything");
-        assert!(send(1, once().chain(5..100)).is_ok(), "it already has some of it again");
+        assert!(send(1, once().chain(5..100)).is_ok(), "the receiver resumes at chunk 5");
         assert!(send(400, twice()).is_ok(), "each chunk was lost");
         assert_eq!(broken_rule(send(1, twice())), Rule::I22);
         assert_eq!(broken_rule(send(1, (0..20).map(|_| 0))), Rule::I22);

@@ -1,5 +1,6 @@
 //! Compares state machines at equal indexes: with those of other nodes (I5), with a reference that
-//! never crashes or restores (I13), and with the snapshot from which one was restored (I14).
+//! never crashes or restores (I13), and after a restore, with the state from which the snapshot was
+//! taken (I14). `rules.rs` defines the rule numbers.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +23,8 @@ pub struct States<A: App> {
     /// Digests of all commands, by index; 0 where there is no command.
     command_digests: Vec<u64>,
     /// The digest of all replies since a restore, after each entry. The key is the index of the
-    /// restored snapshot, and the place in the list is the distance of the entry from it. 0 stands
-    /// for an unknown digest.
+    /// restored snapshot, and the list is indexed by the entry's distance from that snapshot. 0
+    /// stands for an unknown digest.
     replies_digests: BTreeMap<Index, Vec<u64>>,
     machines: PerMachine<AppliedRange>,
 }
@@ -163,11 +164,11 @@ mod tests {
     fn i13_the_reference_agrees() {
         let mut states = States::<Kv>::default();
         assert!(states.applied(ONE, at(2), &command("a"), 7, None).is_ok());
-        // Another command at 2, and a command at 1, where the first node had none.
+        // A different command at 2, and a command at 1, where the first node had none.
         assert_eq!(broken_rule(states.applied(TWO, at(2), &command("b"), 7, None)), Rule::I13);
         states.started(TWO);
         assert_eq!(broken_rule(states.applied(TWO, at(1), &command("c"), 7, None)), Rule::I13);
-        // The reference gives the digest of the state at 16, where no other node has been.
+        // The reference gives the digest of the state at index 16, which no other node has reached.
         let state = Kv::digest(&states.reference);
         assert_eq!(
             broken_rule(states.applied(ONE, at(16), &command("d"), 8, Some(state ^ 1))),

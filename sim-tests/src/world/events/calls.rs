@@ -17,8 +17,8 @@ use crate::world::client::Response;
 use crate::world::packet::Packet;
 use crate::world::queue::{Event, ProcessEvent};
 
-/// While a round of heartbeats is running, reads are collected for this time. It is the shortest
-/// batch window of the daemon.
+/// While a round of heartbeats is confirming earlier reads, new reads are batched for this long.
+/// This equals the daemon's shortest batch window.
 const READ_BATCH_WINDOW: Duration = Duration::from_millis(1);
 
 impl<A: App> World<A> {
@@ -33,8 +33,8 @@ impl<A: App> World<A> {
     ) {
         self.last_call.0 += 1;
         let id = self.last_call;
-        // With several clusters, every second client follows redirects. For the others, nodes
-        // forward the request.
+        // With several clusters, every second client follows redirects. For the other clients, the
+        // node forwards the request.
         let follows_redirects = 1 < self.plan.clusters
             && matches!(caller, Caller::Client(client, _) if client % 2 == 1);
         let call = A::Call::new(request, deadline, hops, follows_redirects);
@@ -44,8 +44,8 @@ impl<A: App> World<A> {
         self.step_call(id, CallInput::Begin, None);
     }
 
-    /// Gives a call the result of its last step, and carries out the next one. `at` is set if
-    /// another node has answered.
+    /// Gives a call the result of its last step, and carries out the next step. If another node has
+    /// answered the forwarded request, `at` is the log index that came with the answer.
     pub(super) fn step_call(&mut self, id: CallId, input: CallInput<A>, at: Option<LogIndex>) {
         let Some(active) = self.calls.get_mut(&id) else { return };
         let machine = active.machine;
@@ -111,7 +111,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Handles the end of a wait or a deadline, if the call still waits for that.
+    /// Handles the end of a wait or a deadline, unless the call has moved on since the timer was
+    /// set.
     pub(in crate::world) fn call_timeout(&mut self, id: CallId) {
         let Some(active) = self.calls.get(&id) else { return };
         match active.stage {
@@ -164,8 +165,9 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The connection broke over which `origin` had forwarded a request to `from`. If packets still
-    /// reach `origin`, it notices that. Otherwise it waits until the deadline.
+    /// Handles a broken connection after `origin` forwarded a request to `from`. If packets from
+    /// `from` still reach `origin`, `origin` notices the break. Otherwise it waits until the
+    /// deadline.
     fn forward_lost(&mut self, origin: Machine, call: CallId, from: Machine) {
         if self.network.is_open(from, origin) {
             let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(200));
@@ -185,8 +187,8 @@ impl<A: App> World<A> {
     ) {
         let host = &self.hosts[to];
         if host.running().is_none() || node.is_some_and(|node| host.id != node) {
-            // If the connection was already open, the request was sent before the connection
-            // broke. Otherwise nothing was sent.
+            // The intended node is not running here. The sender sees either a refused connection
+            // (nothing was sent), or an open connection that broke after the request was sent.
             let response = match self.rng.coin() {
                 true => Response::ConnectionRefused,
                 false => Response::ConnectionBroken,

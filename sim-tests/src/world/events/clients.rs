@@ -1,4 +1,6 @@
-//! The client side of requests: sends them, follows redirects, and interprets the responses.
+//! The client side of requests: sends them, follows redirects, and interprets the responses. Each
+//! client has at most one operation open (in progress). `marks` counts rare situations for
+//! coverage.
 
 use std::time::Duration;
 
@@ -14,13 +16,13 @@ use crate::world::client::{OpenOp, Response};
 use crate::world::packet::Packet;
 use crate::world::queue::Event;
 
-/// How many operations of a client may wait until the open one has ended. Further ones are skipped.
+/// How many operations a client may queue behind its open operation. Further ones are skipped.
 const QUEUE_MAX: usize = 16;
 
-/// How often a client follows a redirect for one request.
+/// The maximum number of redirects that a client follows for one request.
 const REDIRECTS_MAX: u8 = 3;
 
-/// How often a client repeats a request whose outcome is unknown.
+/// The maximum number of retries of a request whose outcome is unknown.
 const REPEATS_MAX: u8 = 3;
 
 /// How much longer than the request's own timeout a client waits for a response.
@@ -146,8 +148,8 @@ impl<A: App> World<A> {
                         self.marks.hit(Mark::ListContinued);
                         client.queue.push_front(open.planned);
                     }
-                    // Lease operations map the same key numbers to different keys, so their answers
-                    // are not recorded.
+                    // The same key number means a different key in a lease operation, so a lease
+                    // answer must not replace the last answer recorded for that number.
                     if open.planned.kind != OpKind::Lease {
                         client.last_answers.insert(open.planned.key, answer.clone());
                     }
@@ -173,7 +175,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Sends the open request again if that is safe, and ends it otherwise.
+    /// Retries the open request if that is safe and retries are left. Otherwise ends the operation
+    /// with an unknown outcome.
     fn outcome_unknown(&mut self, number: u8) {
         let client = &mut self.clients[usize::from(number)];
         let open = client.open.as_mut().expect("an operation is open");
@@ -221,14 +224,14 @@ mod tests {
         let at = |millis| Time(0) + Duration::from_millis(millis);
         let repeats = |world: &World<Kv>| world.clients[0].open.as_ref().expect("open").repeats;
         let (kind, timeout) = (OpKind::Put, Duration::from_secs(1));
-        // With this size, the write has a retry key.
+        // A put of size 4 gets a retry key, so the client may retry it.
         world.op_due(ClientOp { client: 0, kind, key: 0, size: 4, timeout, via: None });
         world.now = at(900);
         world.response_arrived(0, OpId(0), Response::ConnectionBroken);
         assert_eq!(repeats(&world), 1);
         world.now = at(1_500);
         world.client_timeout(0, OpId(0));
-        assert_eq!(repeats(&world), 1, "the timeout of the first attempt");
+        assert_eq!(repeats(&world), 1, "the timeout of the first attempt is ignored");
         world.now = at(2_400);
         world.client_timeout(0, OpId(0));
         assert_eq!(repeats(&world), 2);

@@ -20,7 +20,7 @@ use crate::world::network::LinkEffect;
 use crate::world::queue::{Event, ProcessEvent};
 use crate::wrong_files;
 
-/// After a pause, a process first reads its sockets for this long. Then it makes decisions.
+/// After a pause, a process spends this long reading its sockets before its Raft node runs again.
 const READ_BACKLOG: Duration = Duration::from_micros(50);
 
 /// How long a process is down while its disk, a file or its `--peers` is changed.
@@ -34,7 +34,7 @@ enum Switch {
 }
 
 impl<A: App> World<A> {
-    /// The machine that is the target at this moment.
+    /// The machine that `target` (for example, the leader) refers to at this moment.
     pub(super) fn resolve_target(&self, target: Target) -> Option<Machine> {
         match target {
             Target::Machine(machine) => self.plan.machines().find(|it| *it == machine),
@@ -67,7 +67,7 @@ impl<A: App> World<A> {
         if target.is_some() && on.is_none() {
             return;
         }
-        // Faults without a target do not use this.
+        // A fault without a target ignores `machine`, so any value will do.
         let machine = on.unwrap_or(Machine(0));
         if self.switch_fault(number, machine, Switch::On)
             && let Some(lasts) = fault.lasts()
@@ -87,8 +87,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Applies the faults that change a machine for as long as they last. All active ones count: if
-    /// two of a kind overlap, the end of the first must not end the second.
+    /// Recomputes each machine's `LastingFaults` from all active faults. It starts from scratch so
+    /// that, if two faults of one kind overlap, the end of the first does not also end the second.
     fn apply_lasting_faults(&mut self) {
         for host in self.hosts.iter_mut() {
             if host.faults.is_log_full() {
@@ -101,9 +101,10 @@ impl<A: App> World<A> {
             let effect = &mut self.hosts[machine].faults;
             match fault.what {
                 Fault::FullDisk { room_for, .. } => {
-                    // If two such faults overlap, there is space only for what both leave.
-                    let both = !effect.is_disk_full || effect.room_for == room_for;
-                    effect.room_for = room_for.filter(|_| both);
+                    // If two full-disk faults overlap, a kind of file has room only if both faults
+                    // leave room for that kind.
+                    let faults_agree = !effect.is_disk_full || effect.room_for == room_for;
+                    effect.room_for = room_for.filter(|_| faults_agree);
                     effect.is_disk_full = true;
                 }
                 Fault::SlowDisk { by, .. } => effect.disk_delay = effect.disk_delay.max(by),
@@ -124,7 +125,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Begins or reverts a fault. Returns false if it cannot begin now.
+    /// Begins or reverts a fault. Returns false if the fault cannot begin now.
     fn switch_fault(&mut self, number: usize, machine: Machine, switch: Switch) -> bool {
         let begins = switch == Switch::On;
         let host = &mut self.hosts[machine];
@@ -148,7 +149,7 @@ impl<A: App> World<A> {
             Fault::Stop { .. } | Fault::Pause { .. } if begins && !host.is_up() => return false,
             Fault::Stop { down, .. } => self.stop(machine, down),
             Fault::Pause { lasts, .. } if begins => self.pause(machine, lasts),
-            // `ProcessEvent::Resume` ends it.
+            // Nothing to revert: `ProcessEvent::Resume` ends the pause.
             Fault::Pause { .. } => {}
             Fault::Wipe { down, .. } => self.wipe(machine, down),
             Fault::Swap { one, other, .. } => return self.swap(one, other),
@@ -157,8 +158,8 @@ impl<A: App> World<A> {
             Fault::Rot { rot, file, .. } => self.rot(machine, rot, file),
             Fault::Drift { ppm, .. } => host.clock.set_drift(self.now, ppm),
             Fault::Transfer { to, .. } => {
-                // The target gets the request twice. The next machine gets it too, although it
-                // probably does not lead. Each request has to be answered.
+                // Send the request twice to the target, and once to the next machine, which is
+                // probably not the leader. All three requests must be answered.
                 let to = to.map(|to| self.hosts[to].id);
                 let next = Machine((machine.0 + 1) % self.plan.machine_count());
                 for machine in [machine, machine, next] {
@@ -176,12 +177,12 @@ impl<A: App> World<A> {
                 return self.replace_file(machine, WrongFile { fault: number, kind: file, origin });
             }
             Fault::WrongFile { .. } => self.restore_file(number),
-            // The process reads its list of peers when it starts.
+            // Restart the process, because it reads its list of peers only at startup.
             Fault::WrongPeerList { .. } => {
                 self.crash(machine, 0, CrashLoss::Nothing);
                 self.restart(machine, CHANGE_DOWNTIME);
             }
-            // `apply_lasting_faults` does all that these need.
+            // These faults are handled entirely by `apply_lasting_faults`.
             Fault::FullDisk { .. }
             | Fault::SlowDisk { .. }
             | Fault::LateTimers { .. }
@@ -211,12 +212,13 @@ impl<A: App> World<A> {
         let was_paused = self.now < host.paused_until;
         host.paused_until = host.paused_until.max(until);
         if let Some(running) = host.running_mut() {
-            // The node processes everything that arrived during the pause in one pass.
+            // Keep the node busy a little longer, so that it processes everything that arrived
+            // during the pause in one batch.
             running.busy_until = running.busy_until.max(until + READ_BACKLOG);
         }
         self.emit_on(machine, MachineEvent::Paused);
         if !was_paused {
-            // If another pause makes this one longer, this event waits until then.
+            // If a later pause extends this pause, the `Resume` event is delayed to match.
             self.schedule_at(machine, until, ProcessEvent::Resume);
         }
     }
@@ -246,9 +248,9 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Two machines swap their disks, or swap them back. Each takes part in one swap at a time:
-    /// undoing overlapping swaps in the order of their ends would not put the disks back. A disk
-    /// that was never used is not swapped, because it would be like a wiped one.
+    /// Two machines swap their disks, or swap them back. A machine takes part in only one swap at a
+    /// time, because overlapping swaps may end in an order that does not put the disks back. A disk
+    /// that was never used is not swapped, because that would have the effect of a wipe.
     fn swap(&mut self, one: Machine, other: Machine) -> bool {
         let is_unused = |machine| self.hosts[machine].id == NodeId(0);
         if [one, other].into_iter().any(|it| self.is_swapped(it) || is_unused(it)) {
@@ -305,9 +307,9 @@ impl<A: App> World<A> {
         true
     }
 
-    /// The contents of a file of this kind on that machine's disk, if possible of the same path.
-    /// `None` if that disk has a wrong file itself, because a copy of it would be wrong in two
-    /// ways.
+    /// Reads a file of kind `file` from the disk of `machine`, preferring the file at `path`.
+    /// Returns `None` if that disk already holds a planted wrong file, because the copy could then
+    /// be wrong in two ways.
     fn copy_from(&self, machine: Machine, file: FileKind, path: &str) -> Option<Vec<u8>> {
         let disk = &self.hosts[machine].disk;
         if disk.wrong_file().is_some() {
@@ -326,13 +328,13 @@ impl<A: App> World<A> {
         let Some(machine) = self.plan.machines().find(has_wrong_file) else { return };
         self.crash(machine, 0, CrashLoss::Nothing);
         let disk = &self.hosts[machine].disk;
-        let wrong = disk.wrong_file().expect("it was found there");
+        let wrong = disk.wrong_file().expect("this machine has the wrong file");
         let result = durability::check_wrong_file_unchanged(machine, wrong, disk.restore_file());
         self.violation = self.violation.take().or(result.err());
         self.restart(machine, CHANGE_DOWNTIME);
     }
 
-    /// A second process tries to open the data directory. The lock of the first one has to stop it.
+    /// A second process tries to open the data directory. The running process's lock must stop it.
     fn start_second_process(&mut self, machine: Machine) {
         let host = &self.hosts[machine];
         if !host.is_up() || matches!(host.process, Process::Opening) {
@@ -343,7 +345,7 @@ impl<A: App> World<A> {
                 self.marks.hit(Mark::SecondProcessRefused);
                 self.emit_on(machine, MachineEvent::Exited(&Exit::because(&error)));
             }
-            // An armed disk fault has hit this process.
+            // An injected disk error made the second process fail.
             Err(_) => {}
             Ok(_) => {
                 let what = format!("two processes hold the directory of {machine}");

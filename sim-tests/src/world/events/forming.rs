@@ -1,4 +1,5 @@
-//! A process without a cluster: the daemon's own bootstrapping, over the simulated network.
+//! Simulates a process that has no cluster yet. It runs the daemon's real bootstrap code over the
+//! simulated network.
 
 use std::time::Duration;
 
@@ -37,7 +38,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Continues the bootstrapping: it decides, or asks other nodes.
+    /// Advances the bootstrap: either acts on its decision (form, adopt or join a cluster), or
+    /// sends hello requests to other nodes.
     pub(super) fn bootstrap_wake(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -79,9 +81,10 @@ impl<A: App> World<A> {
         self.ask_for_admission(machine);
     }
 
-    /// I21: a node forms a cluster only after every other member has agreed to form the same one.
-    /// An answer counts only if it was given after this node's own set of nodes last changed. After
-    /// an older answer, the other node may have heard of more nodes.
+    /// Checks rule I21 (see `rules.rs`): a node forms a cluster only after every other member has
+    /// agreed to form the same cluster. An agreement counts only if it was given after the set of
+    /// nodes known to this node last changed, because the other node may have learned of more nodes
+    /// since an older answer.
     fn check_agreement(
         &mut self,
         machine: Machine,
@@ -137,7 +140,8 @@ impl<A: App> World<A> {
                 Ok(hello)
             }
             Process::Running(running) => {
-                // A node that finds itself here joins, so the entry must not be removed again.
+                // Report the committed membership: a node that sees itself listed joins, so that
+                // membership must never be truncated.
                 let members = running.replica.raft().log().committed_membership().members();
                 let set = members.map(|(node_id, member)| Identity {
                     node_id,

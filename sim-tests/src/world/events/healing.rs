@@ -1,6 +1,7 @@
-//! Checks during the fault phase that a cluster recovers whenever nothing is wrong for a while: its
-//! nodes follow one leader, and each gets entries that it lacks. Clients continue meanwhile, so not
-//! every node has to catch up completely. `recovery` checks that after the fault phase.
+//! Checks that a cluster recovers between faults. After a long enough calm period (a period without
+//! faults), the nodes must have followed one leader, and each lagging node must have made progress.
+//! Clients keep writing, so a node need not catch up completely. `recovery.rs` checks for a
+//! complete catch-up after the fault phase.
 
 use std::time::Duration;
 
@@ -13,16 +14,17 @@ use crate::watch::marks::Mark;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
-/// How many of the longest election timeouts a cluster may take to recover.
+/// How long a cluster may take to recover, as a multiple of the maximum election timeout.
 const HEALS_WITHIN: u32 = 10;
 
-/// A time in which nothing was wrong with a cluster.
+/// An ongoing period in which nothing has been wrong with a cluster.
 pub(in crate::world) struct Calm {
     since: Time,
-    /// How many faults had been injected before.
+    /// How many faults had been injected when the period began.
     faults: u64,
+    /// Whether all members followed one leader at some check during the period.
     was_led: bool,
-    /// The commit index of the cluster at the beginning, and what each node had applied.
+    /// The commit index of the cluster, and the applied index of each node, when the period began.
     committed: Index,
     applied: Vec<(Machine, Index)>,
     /// The machines of the members.
@@ -74,12 +76,14 @@ impl<A: App> World<A> {
         is_settled.then(|| members.collect())
     }
 
-    /// Whether no fault is active, and all these machines have been running `since` then.
+    /// Whether no fault is active, and all `members` are undamaged, not paused, and have been
+    /// running without a restart from time `since` on.
     fn is_calm(&self, members: MachineSet, since: Time) -> bool {
         let mut faults = self.plan.faults.iter().zip(&self.active_faults);
         let is_waiting = |fault: &Fault| matches!(fault, Fault::Triggered { .. });
         let has_fault = faults.any(|(fault, on)| on.is_some() && !is_waiting(&fault.what));
-        // A call that began on a slow disk stays slow.
+        // A disk call that began during a slow-disk fault stays slow after the fault has ended. A
+        // disk that is busy beyond this time still has such a call.
         let disk_idle = self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
         !has_fault
             && members.iter().all(|machine| {
@@ -107,13 +111,14 @@ impl<A: App> World<A> {
         self.hosts[machine].running().map_or(Index::ZERO, |running| running.replica.applied())
     }
 
-    /// What is still wrong at the end of a calm time; `None` if the cluster has healed.
+    /// Describes the problem that remains at the end of a calm period; `None` if the cluster has
+    /// healed.
     fn not_healed(&self, calm: &Calm) -> Option<String> {
         if !calm.was_led {
             return Some("the nodes do not follow one leader".to_owned());
         }
         let machines = || calm.applied.iter().map(|(machine, _)| *machine);
-        // A whole snapshot may take longer.
+        // A node that is receiving a snapshot is not stuck: the transfer may outlast the period.
         let gets_snapshot = |machine: Machine| {
             let id = self.hosts[machine].id;
             machines().filter_map(|it| self.hosts[it].running()).any(|running| {

@@ -1,9 +1,8 @@
-//! Changes of the membership: by an operator, and when a node without data asks a cluster to add
-//! it.
+//! Membership changes, requested either by an operator or by an empty node that wants to join.
 //!
-//! The rules are those of `raft_core` ([`admit`], [`MembershipChange`]). As in the daemon, the node
-//! asks any member, which passes the request on to the leader. The leader asks the node who it is
-//! before it adds it.
+//! The rules are those of `raft_core` ([`admit`], [`MembershipChange`]). As in the daemon, the
+//! joining node asks any member, which forwards the request to the leader. The leader requests the
+//! node's identity before adding the node.
 
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ impl<A: App> World<A> {
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         match change {
             Change::Join | Change::JoinAsReader => {
-                // A swapped disk is put back, and must be the same then.
+                // Do not wipe a swapped disk: it must be intact when it is swapped back.
                 if memberships.is_empty() || memberships.contain(id) || self.is_swapped(machine) {
                     return false;
                 }
@@ -62,7 +61,8 @@ impl<A: App> World<A> {
             Change::Promote if self.is_lost(id) => return false,
             Change::Promote => self.request_change(machine, MembershipChange::Promote(id)),
             Change::Remove => {
-                // Perhaps the voter whose disk was lost, and which another node is to replace.
+                // If an earlier node of this machine lost its disk but is still a voter, remove
+                // that node instead of the current one.
                 let lost = memberships
                     .voters()
                     .into_iter()
@@ -71,10 +71,11 @@ impl<A: App> World<A> {
                     self.request_change(machine, MembershipChange::Remove(lost));
                     return true;
                 }
-                // The operator keeps enough nodes with intact disks. The cluster itself only knows
-                // which ones answer.
+                // The operator must check that enough nodes with intact disks remain, because the
+                // cluster only knows which nodes respond.
                 let survives = memberships.survive(|node| self.is_lost(node), Some(id));
-                // Without its replacement, a voter that is lost would stay in the membership.
+                // Never remove a replacement node: the lost voter that it is meant to replace would
+                // stay in the membership.
                 if memberships.is_replacement(id) || self.plan.recoverable && !survives {
                     return false;
                 }
@@ -96,8 +97,8 @@ impl<A: App> World<A> {
         true
     }
 
-    /// Sends the change to the leader, and to another node, which may also take itself for the
-    /// leader.
+    /// Sends the change to the leader and to a random node, which may wrongly believe that it is
+    /// the leader.
     fn request_change(&mut self, machine: Machine, change: MembershipChange) {
         let machines: Vec<Machine> = self.plan.machines_of(self.plan.cluster_of(machine)).collect();
         let leader = self.leader_among(machines.iter().copied());
@@ -112,7 +113,8 @@ impl<A: App> World<A> {
         self.send_admin_request(machine, |id| Input::ChangeMembership { id, change, deadline });
     }
 
-    /// A process without a cluster asks a member to add it, if it has found one.
+    /// If this process has no cluster yet but has found a member of one, it asks that member to be
+    /// added.
     pub(super) fn ask_for_admission(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -134,7 +136,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// A node was asked to add the one on machine `from`.
+    /// Handles a request, received by `machine`, to add the node on machine `from`.
     pub(super) fn admission_requested(
         &mut self,
         machine: Machine,
@@ -161,7 +163,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The leader knows who asks to be added.
+    /// The leader on `machine` has received the identity of the joining node. It adds the node if
+    /// `admit` allows that.
     pub(super) fn admit_node(&mut self, machine: Machine, hello: &Hello, votes: bool) {
         let local = self.local_time(machine);
         let Some(running) = self.hosts[machine].running() else { return };
@@ -188,13 +191,13 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Notes the newest membership of the node on this machine.
+    /// Records the newest membership in this node's log as one that may be in force.
     pub(super) fn note_membership(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let log = running.replica.raft().log();
         let committed = LogPosition::new(
             log.committed(),
-            log.term_at(log.committed()).expect("what is committed is in the log or its start"),
+            log.term_at(log.committed()).expect("the log knows the term at the commit index"),
         );
         let newest = (log.membership_position(), committed.term);
         let is_decided = newest.0.index <= committed.index;
@@ -220,8 +223,8 @@ impl<A: App> World<A> {
         memberships.contain(NodeId(fresh_id(machine, self.hosts[machine].wipes)))
     }
 
-    /// Whether the disk of this machine may be damaged: the cluster can still decide without its
-    /// node, or need not recover.
+    /// Whether a fault is allowed to damage this machine's disk: either the cluster keeps a quorum
+    /// without this node, or the plan does not require the cluster to recover.
     pub(super) fn may_damage(&self, machine: Machine) -> bool {
         let is_lost = |node| self.machine_of_node(node) == Some(machine) || self.is_lost(node);
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
@@ -251,13 +254,13 @@ impl<A: App> World<A> {
         host.disk.wipe();
         host.wipes += 1;
         host.damaged = false;
-        // Founders of a cluster are started with `--peers`, and other nodes with `--join`. So is a
-        // founder that was removed: with `--peers` it might form a new cluster with other removed
-        // ones.
-        let founds = self.plan.initial_members_of(cluster).any(|it| it == machine)
+        // Founders (the initial members) are started with `--peers`, and other nodes with `--join`.
+        // A founder that was removed also uses `--join`, because with `--peers` it might form a new
+        // cluster with other removed founders.
+        let starts_as_founder = self.plan.initial_members_of(cluster).any(|it| it == machine)
             && 1 < self.plan.initial_members_of(cluster).count()
             && (memberships.is_empty() || was_member);
-        if !founds && !matches!(host.flags, StartFlags::Join { .. }) {
+        if !starts_as_founder && !matches!(host.flags, StartFlags::Join { .. }) {
             host.flags = StartFlags::Join { votes: true };
         }
         self.restart(machine, down);

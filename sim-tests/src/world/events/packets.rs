@@ -14,7 +14,7 @@ use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::Event;
 
 impl<A: App> World<A> {
-    /// Sends a packet that arrives after this time.
+    /// Sends a packet that arrives with the delay `after`.
     pub(super) fn send_packet(&mut self, after: Duration, packet: Packet<A>) {
         let number = self.free_packets.pop().unwrap_or_else(|| {
             self.packets.push(None);
@@ -35,12 +35,12 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Loses all frames in flight to or from this machine.
+    /// Drops all frames (encoded Raft messages) in flight to or from this machine.
     pub(super) fn drop_frames(&mut self, machine: Machine) {
         self.drop_frames_if(|_, from, to| [from, to].contains(&machine));
     }
 
-    /// Loses half of the frames in flight from this machine.
+    /// Drops each frame in flight from this machine with probability one half.
     pub(super) fn drop_some_frames_of(&mut self, machine: Machine) {
         self.drop_frames_if(|rng, from, _| from == machine && rng.coin());
     }
@@ -50,7 +50,7 @@ impl<A: App> World<A> {
             if let Some(Packet::Frame { copy, from, to, .. }) = self.packets[number]
                 && is_lost(&mut self.rng, from, to)
             {
-                // The event of the packet stays in the queue, and frees its number.
+                // The packet's arrival event stays in the queue and frees the slot when it fires.
                 self.packets[number] = None;
                 self.emit(TraceEvent::Lost { copy: Some(copy), from, to, why: Loss::Reset });
             }

@@ -1,5 +1,6 @@
-//! The raft thread of a node: it hands everything that has arrived to the replica, and carries out
-//! the work that the replica requests.
+//! The simulated raft thread of a node. In each *pass* it feeds all waiting inputs to the replica,
+//! then carries out the work that the replica requests. `marks` counts rare situations for
+//! coverage.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ impl<A: App> World<A> {
         to: Machine,
         mut frame: BytesMut,
     ) {
-        // As in the daemon, further messages are dropped.
+        // As in the daemon, a message that arrives at a full inbox is dropped.
         let messages_max = InboxLimits::default().messages_max;
         let host = &mut self.hosts[to];
         let why = match &mut host.process {
@@ -57,7 +58,7 @@ impl<A: App> World<A> {
             }
             Process::Running(_) => Loss::Full,
             Process::Forming(process) => {
-                // The sender takes this node for a member of its cluster.
+                // The sender believes that this node is a member of the sender's cluster.
                 let member = PeerSpec { name: None, address: from.address() };
                 process.bootstrap.called_by(host.clock.read(self.now), member);
                 Loss::Down
@@ -87,18 +88,18 @@ impl<A: App> World<A> {
         if let Body::Append { entries, .. } = &message.body
             && self.plan.other_limits.is_some()
         {
-            let most = self.plan.settings_of(to).entry_bytes_max;
+            let limit = self.plan.settings_of(to).entry_bytes_max;
             if entries
                 .iter()
-                .any(|it| matches!(&it.payload, Payload::Command(it) if most < it.len() as u64))
+                .any(|it| matches!(&it.payload, Payload::Command(it) if limit < it.len() as u64))
             {
                 self.marks.hit(Mark::EntryBeyondOwnLimit);
             }
         }
     }
 
-    /// Puts a message into the inbox. A byzantine or a foreign peer may send another one right
-    /// after it.
+    /// Puts a message into the inbox. Under a fault, an extra message may follow: an invalid one
+    /// from a byzantine peer, or one from a foreign peer (a node of another cluster).
     fn message_arrived(&mut self, copy: CopyId, from: Machine, to: Machine, message: Message) {
         let host = &mut self.hosts[to];
         let Process::Running(running) = &mut host.process else { return };
@@ -131,7 +132,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The raft thread has something to do: it runs now, or as soon as it is free.
+    /// Runs a pass now, or schedules one for when the raft thread is no longer busy.
     pub(in crate::world) fn request_pass(&mut self, machine: Machine) {
         let now = self.now;
         let Some(running) = self.hosts[machine].running_mut() else { return };
@@ -146,7 +147,7 @@ impl<A: App> World<A> {
         self.schedule_at(machine, at, ProcessEvent::RaftPass);
     }
 
-    /// A pass that was scheduled while the thread was busy.
+    /// Runs a pass that was postponed, for example because the thread was busy.
     pub(in crate::world) fn scheduled_pass(&mut self, machine: Machine) {
         if let Some(running) = self.hosts[machine].running_mut() {
             running.pass_due = false;
@@ -154,14 +155,15 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The replica's deadline may have come.
+    /// Handles the raft timer: runs a pass if the replica's deadline has come, and otherwise sets
+    /// the timer again.
     pub(in crate::world) fn raft_wake(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
         let Some(running) = host.running_mut() else { return };
         if now < running.wake_at {
-            // An earlier wake-up has replaced this one.
+            // This timer event is stale: the timer has been rescheduled since.
             return;
         }
         running.wake_at = Time::NEVER;
@@ -192,7 +194,7 @@ impl<A: App> World<A> {
             self.emit_on(machine, MachineEvent::Received);
         }
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        // A node that is stopping takes no new requests; they are refused when it ends.
+        // A stopping node leaves new requests in the inbox; `stop_replica` refuses them later.
         if running.stop_deadline.is_none() {
             for input in inbox.requests.drain(..) {
                 running.replica.step(local, input);
@@ -310,7 +312,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Continues the calls that waited for another leader, if the leader has changed.
+    /// If the leader has changed, resumes the calls (requests in progress) that were waiting for a
+    /// new leader.
     fn note_leader(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let leader = running.replica.raft().leader();

@@ -1,10 +1,10 @@
 //! The end of the faults. All of them are reverted, and then each cluster is checked twice:
 //!
-//! 1. A random quorum has to serve again, without the other nodes. This is left out while the
-//!    voters change.
+//! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
+//!    if the voters are changing.
 //! 2. The other nodes are started again, and damaged disks are replaced by empty ones. Every change
 //!    of the membership has to end, every member has to catch up, and removed nodes must not
-//!    disturb.
+//!    disrupt the cluster.
 
 use std::time::Duration;
 
@@ -24,27 +24,27 @@ use crate::world::network::LinkEffect;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
-/// A connected quorum has to elect a leader within this many of the longest election timeouts.
-/// Split votes may need several attempts.
+/// How long a connected quorum may take to elect a leader, as a multiple of the maximum election
+/// timeout. Split votes may force several attempts.
 const LEADER_WITHIN: u32 = 10;
 
-/// The leader then has to stay for this many of the longest election timeouts, whatever a node
-/// outside the quorum does.
+/// How long the new leader must then stay in office, as a multiple of the maximum election timeout,
+/// whatever the nodes outside the quorum do.
 const STABLE_FOR: u32 = 5;
 
 /// The bandwidth of the slowest links, in bytes per second.
-const SLOWEST_LINE: u64 = 50_000;
+const SLOWEST_LINK: u64 = 50_000;
 
-/// How much longer the second check may take. A node is added in several steps: it finds a member,
-/// the node that it replaces has to be silent for a while, and two rounds of catching up have to
-/// end.
+/// Extra time for the second check, because adding a node takes several steps: the node finds a
+/// member, the node being replaced has to be silent for a while, and two catch-up rounds have to
+/// finish.
 const HEALS_WITHIN: Duration = Duration::from_secs(120);
 
-/// The number of the fault that sets the quality of all links in this phase.
+/// A reserved fault number, used to set the quality of all links in this phase.
 const FINAL_QUALITY: usize = usize::MAX;
 
-/// The number of the fault that cuts off a machine of the first cluster in this phase. The next
-/// numbers are those of the other clusters.
+/// The first of the reserved fault numbers used to cut off a machine in this phase. Cluster `n`
+/// uses `FINAL_CUTS + n`.
 const FINAL_CUTS: usize = usize::MAX - 1 - CLUSTERS_MAX as usize;
 
 pub(in crate::world) struct Recovery {
@@ -52,9 +52,10 @@ pub(in crate::world) struct Recovery {
     /// The machines that keep running normally. The others are down, or receive no messages.
     machines: MachineSet,
     /// Whether this is the second check: all machines run.
-    is_complete: bool,
+    is_second_check: bool,
     liveness: Liveness,
-    /// Whether a probe is running: a write, or then a read, that succeeds if the cluster serves.
+    /// Whether a probe is in progress. A probe is a request that tests whether the cluster serves:
+    /// first a write, then a read.
     is_probing: bool,
 }
 
@@ -66,7 +67,7 @@ impl Recovery {
 
     /// Whether the node on this machine has to become a member again.
     pub(super) fn heals(&self, machine: Machine) -> bool {
-        self.is_complete && self.machines.contains(machine)
+        self.is_second_check && self.machines.contains(machine)
     }
 }
 
@@ -88,8 +89,8 @@ impl<A: App> World<A> {
             let memberships = &self.memberships[usize::from(cluster.0)];
             let is_changing = !memberships.is_empty() && memberships.are_changing();
             if is_changing && self.plan.recoverable {
-                // What is a quorum now may be none in a moment.
-                recoveries.push(self.complete(cluster));
+                // Skip the first check: the current quorum may not be a quorum after the change.
+                recoveries.push(self.begin_second_check(cluster));
             } else if let Some(quorum) = self.choose_quorum(cluster) {
                 self.emit(TraceEvent::LivenessPhase { quorum });
                 quorums.push((cluster, quorum));
@@ -108,19 +109,25 @@ impl<A: App> World<A> {
         let begin = self.all_respond_at();
         recoveries.extend(quorums.into_iter().map(|(cluster, quorum)| {
             let liveness = Liveness::begin(begin, self.bounds(cluster));
-            Recovery { cluster, machines: quorum, is_complete: false, liveness, is_probing: false }
+            Recovery {
+                cluster,
+                machines: quorum,
+                is_second_check: false,
+                liveness,
+                is_probing: false,
+            }
         }));
         self.phase = Phase::Recovery(recoveries);
         self.schedule(Duration::from_millis(1), Event::CheckLiveness);
     }
 
-    /// When the pauses and disk calls that have begun are over.
+    /// The time by which all current pauses and disk calls have ended.
     fn all_respond_at(&self) -> Time {
         let busy = self.hosts.iter().map(|host| host.paused_until.max(host.disk_busy_until));
         self.now.max(busy.max().unwrap_or_default())
     }
 
-    /// How long the cluster may take to come back.
+    /// The time limits for the recovery of the cluster.
     fn bounds(&self, cluster: Cluster) -> Bounds {
         let longest = self.plan.settings.election_timeout_min * 2;
         // A process that has just failed is restarted after up to two seconds.
@@ -137,7 +144,7 @@ impl<A: App> World<A> {
     }
 
     /// How long sending the largest snapshot may take if nothing is lost: a round trip and a sync
-    /// for each piece.
+    /// for each chunk, plus the transmission time on the slowest link.
     fn snapshot_time(&self) -> Duration {
         let running = self.hosts.iter().filter_map(|host| host.running());
         let largest = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
@@ -146,7 +153,7 @@ impl<A: App> World<A> {
         let pieces = largest / chunk_bytes.min().unwrap_or(1).max(1) + 1;
         let delay = self.plan.settings.election_timeout_min / 8;
         (delay * 2 + self.plan.disk.sync_max) * u32::try_from(pieces).unwrap_or(u32::MAX)
-            + Duration::from_secs(2 * largest / SLOWEST_LINE)
+            + Duration::from_secs(2 * largest / SLOWEST_LINK)
     }
 
     /// How long sending the whole log may take if a follower gets only one entry at a time.
@@ -174,7 +181,7 @@ impl<A: App> World<A> {
                 ..LinkQuality::GOOD
             };
             if self.rng.coin() {
-                quality.bytes_per_second = self.rng.log_uniform(SLOWEST_LINE, 100 * SLOWEST_LINE);
+                quality.bytes_per_second = self.rng.log_uniform(SLOWEST_LINK, 100 * SLOWEST_LINK);
                 quality.queue_bytes_max = 4 * quality.bytes_per_second;
             }
             let all = self.network.select(Links::All, |_| None);
@@ -200,7 +207,7 @@ impl<A: App> World<A> {
             assert!(!self.plan.recoverable, "a recoverable plan leaves a quorum undamaged");
             return None;
         }
-        // Leave out one random node after the other, as long as the rest is a quorum.
+        // Remove nodes in random order, as long as the remaining nodes are still a quorum.
         let mut tried = chosen.clone();
         while !tried.is_empty() {
             let node = tried.swap_remove(self.rng.below(tried.len() as u64) as usize);
@@ -221,15 +228,15 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Begins the second check: all other machines run again too.
-    fn complete(&mut self, cluster: Cluster) -> Recovery {
+    /// Begins the second check by restarting all machines of the cluster that are down.
+    fn begin_second_check(&mut self, cluster: Cluster) -> Recovery {
         self.network.end(FINAL_CUTS + usize::from(cluster.0));
         let machines: MachineSet = self.plan.machines_of(cluster).collect();
         for machine in machines.iter() {
             if self.hosts[machine].is_up() {
                 continue;
             }
-            // A removed node need not come back.
+            // Replace a damaged disk only for a member: a removed node need not come back.
             if self.hosts[machine].damaged && self.has_member_data(machine) {
                 self.replace_disk(machine, Duration::from_millis(10));
             } else {
@@ -240,7 +247,7 @@ impl<A: App> World<A> {
         let more = HEALS_WITHIN + self.log_time(cluster);
         let [serves, settles] = [bounds.serves, bounds.settles].map(|it| it + more);
         let liveness = Liveness::begin(self.all_respond_at(), Bounds { serves, settles, ..bounds });
-        Recovery { cluster, machines, is_complete: true, liveness, is_probing: false }
+        Recovery { cluster, machines, is_second_check: true, liveness, is_probing: false }
     }
 
     /// Stops all machines outside the quorum, except perhaps one, which can send messages but not
@@ -253,7 +260,7 @@ impl<A: App> World<A> {
                 self.start_if_down(machine);
             } else {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                // With another incarnation, a start that is already scheduled is ignored.
+                // Changing the incarnation cancels any start that is already scheduled.
                 self.hosts[machine].incarnation += 1;
             }
         }
@@ -278,12 +285,12 @@ impl<A: App> World<A> {
             match recovery.liveness.check(now, status) {
                 Progress::Waiting => {}
                 Progress::Live => {
-                    self.marks.hit(if recovery.is_complete {
+                    self.marks.hit(if recovery.is_second_check {
                         Mark::Healed
                     } else {
                         Mark::LiveAgain
                     });
-                    if !recovery.is_complete && self.plan.recoverable {
+                    if !recovery.is_second_check && self.plan.recoverable {
                         live.push(recovery.cluster);
                     }
                     return false;
@@ -309,7 +316,7 @@ impl<A: App> World<A> {
         if let Some(what) = failed {
             return self.break_rule(Rule::Liveness, what);
         }
-        recoveries.extend(live.into_iter().map(|cluster| self.complete(cluster)));
+        recoveries.extend(live.into_iter().map(|cluster| self.begin_second_check(cluster)));
         if recoveries.is_empty() {
             return;
         }
@@ -321,8 +328,8 @@ impl<A: App> World<A> {
         self.schedule(again, Event::CheckLiveness);
     }
 
-    /// Sends a request to check whether the cluster serves: a write to any node, or a read to one
-    /// that does not lead, if there is one.
+    /// Sends a request to check whether the cluster serves. A write goes to any node; a read goes
+    /// to a node other than the leader, if possible.
     fn probe(&mut self, cluster: Cluster, client: u8, quorum: MachineSet, kind: OpKind) {
         let mut machines: Vec<Machine> = quorum.iter().collect();
         let leader = self.resolve_target(Target::LeaderOf(cluster));
@@ -348,7 +355,7 @@ impl<A: App> World<A> {
 
     fn status(&self, recovery: &Recovery) -> ClusterStatus {
         let machines = self.serving_machines(recovery);
-        let is_healed = !recovery.is_complete || self.is_healed(recovery.cluster);
+        let is_healed = !recovery.is_second_check || self.is_healed(recovery.cluster);
         ClusterStatus {
             has_leader: self.is_led(machines),
             idle: self.clients.iter().all(|client| client.is_idle()),
@@ -373,7 +380,8 @@ impl<A: App> World<A> {
         };
         let learners = membership.learners().values();
         let to_promote = learners.filter(|goal| **goal != LearnerGoal::Reader).count();
-        // A single voter waits for two learners, because a cluster of two stops when either fails.
+        // A single voter promotes learners only when it has two, because a cluster of two voters
+        // stops when either fails.
         let waits = membership.voters().len() == 1 && to_promote == 1;
         let runs = |node: NodeId| {
             let machine = self.machine_of_node(node);
@@ -404,7 +412,7 @@ impl<A: App> World<A> {
         let mut applied = quorum.iter().map(|machine| {
             let running = self.hosts[machine].running()?;
             let log = running.replica.raft().log();
-            // Nor may a member still believe that it was removed.
+            // A member that still believes that it was removed has not settled.
             let is_done = log.applied() == log.last().index
                 && !running.replica.is_restoring()
                 && !running.replica.raft().status().removed;

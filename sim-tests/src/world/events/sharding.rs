@@ -14,8 +14,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 impl<A: App> World<A> {
-    /// Whether every cluster knows which keys it owns. Clients begin only after that,
-    /// because a cluster that does not know its keys also serves those of others.
+    /// Whether every cluster knows which keys it owns. Client operations are skipped until then,
+    /// because a cluster without a shard map would also serve the keys of other clusters.
     pub(in crate::world) fn clusters_know_their_keys(&self) -> bool {
         self.plan.clusters == 1 || self.progress.iter().all(|cluster| cluster.knows_its_keys)
     }
@@ -51,7 +51,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// A random one of the machines with these URLs.
+    /// Picks a random machine among those that `urls` name.
     pub(super) fn machine_of_url(&mut self, urls: &[String]) -> Option<Machine> {
         let addresses = urls.iter().filter_map(|url| url.strip_prefix("http://"));
         let machines: Vec<Machine> = addresses.filter_map(|it| self.machine_at(it)).collect();

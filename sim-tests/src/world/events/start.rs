@@ -28,7 +28,7 @@ use crate::world::host::{
 use crate::world::node_config::{ALIAS_PREFIX, fresh_id, identity, raft_config, storage_options};
 use crate::world::queue::ProcessEvent;
 
-/// One start in this many recovers the disk twice and compares the results.
+/// On average, one start in this many runs storage recovery twice and compares the results.
 const RECOVER_TWICE_ONE_IN: u64 = 6;
 
 impl<A: App> World<A> {
@@ -107,7 +107,7 @@ impl<A: App> World<A> {
         replica.trace(self.traced);
         let running = RunningNode {
             replica,
-            cluster: dir.meta().cluster.expect("the caller has checked it"),
+            cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
             _dir: dir,
             log_writer: LogWriter::new(storage),
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
@@ -143,7 +143,8 @@ impl<A: App> World<A> {
         self.pass(machine);
     }
 
-    /// Reads log and snapshots. `None` if the process has exited or a rule was broken.
+    /// Reads the log and the snapshots. `None` if the process has exited or an invariant was
+    /// violated.
     fn recover(&mut self, machine: Machine, dir: &DataDir) -> Option<(Storage, Recovered)> {
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();
@@ -152,15 +153,16 @@ impl<A: App> World<A> {
             Storage::open(Arc::clone(dir.disk()), dir.meta(), options)
         };
         let mut opened = open(seed);
-        // Sometimes the process crashes right after recovery. The next one has to find the same
-        // data.
+        // Sometimes simulate a crash right after recovery: a second recovery must find the same
+        // data as the first.
         let first = match &opened {
             Ok((_, first)) if host.rng.below(RECOVER_TWICE_ONE_IN) == 0 => Some(first.clone()),
             _ => None,
         };
         if first.is_some() {
             drop(opened);
-            // Another process would have another seed for the salts of its segments.
+            // Use a different seed, as a new process would. The seed determines the checksum salts
+            // of new log segments.
             opened = open(seed ^ 1);
         }
         match (opened, first) {
@@ -196,7 +198,7 @@ impl<A: App> World<A> {
         to_specs(peers)
     }
 
-    /// The other machines that form the cluster.
+    /// The initial members of this machine's cluster, except the machine itself.
     fn founders(&self, machine: Machine) -> impl Iterator<Item = Machine> + use<A> {
         let founders = self.plan.initial_members_of(self.plan.cluster_of(machine));
         founders.filter(move |other| *other != machine)

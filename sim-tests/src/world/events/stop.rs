@@ -1,5 +1,5 @@
 //! How a process ends: by an orderly stop, by an error of its own, or by a crash in the middle of a
-//! storage call.
+//! storage call. `marks` counts rare situations for coverage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::world::node_config::{fresh_id, storage_options};
 use crate::world::packet::Packet;
 use crate::world::queue::ProcessEvent;
 
-/// How long a leader that stops waits for its successor; the same as in the daemon.
+/// How long a stopping leader waits for the leadership transfer; the same as in the daemon.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that stops waits for its last writes; the same as in the daemon.
@@ -64,8 +64,8 @@ impl<A: App> World<A> {
         self.schedule_on(machine, TRANSFER_TIMEOUT, ProcessEvent::StopNode);
     }
 
-    /// The node takes no new requests. It ends when everything it accepted is synced and answered,
-    /// or at its deadline.
+    /// Begins or continues an orderly stop. The node takes no new requests, and exits when
+    /// everything it accepted is synced and answered, or at its stop deadline.
     pub(in crate::world) fn stop_node(&mut self, machine: Machine) {
         let (now, local) = (self.now, self.local_time(machine));
         let Some(running) = self.hosts[machine].running_mut() else { return };
@@ -88,7 +88,8 @@ impl<A: App> World<A> {
         let local = self.local_time(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
         running.replica.step(local, Input::Stop);
-        // Requests that are queued or arrive at the last moment have to be answered too.
+        // The replica must also answer requests that come after `Stop`. Send it the queued requests
+        // and a few made-up ones.
         let (id, deadline) = (AdminRequestId(running.next_id()), Time::NEVER);
         let late = [
             Input::SnapshotNow { id },
@@ -110,7 +111,8 @@ impl<A: App> World<A> {
             return;
         }
         let wrong_file = host.disk.wrong_file().map(|wrong| wrong.origin);
-        // The original file is restored later, so a wrong file is not lasting damage.
+        // A wrong file planted by a fault is not lasting damage, because the original file is
+        // restored later.
         host.damaged |= matches!(exit, Exit::Damage(_)) && wrong_file.is_none();
         match (&exit, wrong_file) {
             (Exit::Damage(_), None) => self.marks.hit(Mark::DamageFound),
@@ -153,7 +155,7 @@ impl<A: App> World<A> {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let mut writes = running.log.writing.take().unwrap_or_default();
         writes.append(&mut running.log.queued);
-        // A failure does no harm: a start can read a log that was not closed.
+        // A failure does no harm: the next process can read a log that was not closed.
         if let Ok(result) = running.log_writer.work(local, writes, true)
             && let Some((_, writes)) = result.written
         {
@@ -178,13 +180,14 @@ impl<A: App> World<A> {
         self.restart(machine, down);
     }
 
-    /// The process crashes. Its current storage calls still carry out this many disk operations.
+    /// Crashes the process. Its storage calls in progress are cut off after `after_disk_ops` more
+    /// disk operations.
     pub(super) fn crash(&mut self, machine: Machine, after_disk_ops: u8, loss: CrashLoss) {
         if !self.hosts[machine].is_up() {
             return;
         }
         self.counts.crashes += 1;
-        self.run_storage_calls_in_part(machine, after_disk_ops);
+        self.run_storage_calls_partially(machine, after_disk_ops);
         self.mark_crash(machine);
         self.emit_on(machine, MachineEvent::Crashed);
         self.end_process(machine);
@@ -195,7 +198,7 @@ impl<A: App> World<A> {
         });
     }
 
-    fn run_storage_calls_in_part(&mut self, machine: Machine, disk_ops: u8) {
+    fn run_storage_calls_partially(&mut self, machine: Machine, disk_ops: u8) {
         let settings = &self.plan.settings;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(self.now);
@@ -275,8 +278,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Does what every end of a process has in common: its connections break, its calls are lost,
-    /// and its peers notice.
+    /// The cleanup after every exit or crash: the process's connections break, the requests that it
+    /// was working on are lost, and its peers are notified.
     fn end_process(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let node = host.id;

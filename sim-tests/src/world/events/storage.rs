@@ -1,5 +1,6 @@
-//! The storage threads of a node: they write the log, make log segments, remove old files, and
-//! write and read snapshots. Each storage call is carried out when its time is over.
+//! The simulated storage threads of a node: they write the log, create log segments, remove old
+//! files, and write and read snapshots. Each storage call has a simulated duration, and the real
+//! storage code runs at the end of that duration. `marks` counts rare situations for coverage.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::world::World;
 use crate::world::host::ReadJob;
 use crate::world::queue::ProcessEvent;
 
-/// A log that had no space tries again within this time.
+/// After finding the disk full, the log writer retries within this time.
 const LOG_RETRIES_WITHIN: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
@@ -28,7 +29,7 @@ impl<A: App> World<A> {
         self.schedule_on(machine, takes, event);
     }
 
-    /// Starts the next work of the log thread, if the thread is idle.
+    /// Starts the next job of the log thread, if the thread is idle.
     pub(super) fn run_log(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -77,7 +78,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Carries out a call of the log thread when its time is over.
+    /// Runs the log thread's current storage call, whose simulated duration has now elapsed.
     pub(in crate::world) fn log_done(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -148,7 +149,7 @@ impl<A: App> World<A> {
     pub(in crate::world) fn removal_done(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let job = running.removal_job.take().expect("files were being removed");
-        // The next job tries again to remove files that could not be removed.
+        // Ignore errors: the next job retries the files that could not be removed.
         let _ = running.remover.run(job);
         self.begin_removal(machine);
     }

@@ -1,5 +1,6 @@
-//! Faults that are injected when a process is in a certain state. A fault at a fixed time would
-//! usually miss it. While at least one fault waits, the state is checked after every event.
+//! Faults that are injected when a process reaches a certain state (a `Moment`), such as a running
+//! election. A fault at a fixed time would usually miss such a short-lived state. While any such
+//! fault is waiting, the state is checked after every event.
 
 use raft_core::consensus::event::RoleName;
 use raft_core::replica::Input;
@@ -73,8 +74,9 @@ impl<A: App> RunningNode<A> {
                 leads && changes && !log.is_membership_committed()
             }
             Moment::Sending => {
-                let later = |job: &ReadJob| matches!(job, ReadJob::Chunk(it) if 0 < it.offset);
-                self.read_jobs.iter().any(later)
+                let is_later_chunk =
+                    |job: &ReadJob| matches!(job, ReadJob::Chunk(it) if 0 < it.offset);
+                self.read_jobs.iter().any(is_later_chunk)
             }
         }
     }

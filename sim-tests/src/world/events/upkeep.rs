@@ -1,4 +1,5 @@
-//! What leaders propose without a request.
+//! Lets each leader propose maintenance commands that no client requested, such as ending expired
+//! leases.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::app::App;
 use crate::world::World;
 use crate::world::queue::Event;
 
-/// How often each leader looks for something that is due, and how long a proposal may take.
+/// How often each leader checks for due maintenance, and how long a proposal may take.
 const INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,7 +1,8 @@
 //! The bytes of a transaction in the log.
 //!
 //! Integers are LEB128: 7 bits per byte, the lowest first. Keys and values are stored as raw bytes,
-//! so that a value in the store can be a slice of the log entry.
+//! so that a value in the store can be a slice of the log entry. In the tables, `int` is such an
+//! integer, `n` is a run of raw bytes, and an empty first column refers to another table.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -67,8 +68,9 @@ use crate::reader::{Reader, put_varint, varint_length};
 use crate::request::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
 use crate::store::query::{Query, SortBy};
 
-/// The first byte of a transaction. It was 1 when an empty store was at revision 0. Such a log is
-/// refused, because its compares would have other results now.
+/// The first byte of a transaction. Older versions, in which an empty store was at revision 0,
+/// wrote 1 instead. Their logs are refused, because the compares in them would now give different
+/// results.
 pub(crate) const TRANSACTION: u8 = 10;
 
 /// The start or end of a range can be just after a key: that key and a zero byte.
@@ -92,8 +94,8 @@ pub(crate) fn decode_compact(bytes: &Bytes) -> Result<u64, Malformed> {
     Ok(revision)
 }
 
-/// How many transactions can be inside each other, the outermost included. More could exhaust the
-/// stack.
+/// The maximum nesting depth of transactions, including the outermost. Deeper nesting could exhaust
+/// the stack.
 pub const DEPTH_MAX: usize = 8;
 
 impl Command {
@@ -119,7 +121,7 @@ impl Command {
         Ok(command)
     }
 
-    /// `depth` is how many transactions can still be inside each other, this one included.
+    /// `depth` is the number of nesting levels still allowed, including this transaction.
     fn decode_lists(reader: &mut Reader<'_>, depth: usize) -> Result<Command, Malformed> {
         if depth == 0 {
             return Err(reader.malformed(format_args!("more than {DEPTH_MAX} levels")));
@@ -129,7 +131,7 @@ impl Command {
             reader.varint("number of operations")?,
             reader.varint("number of operations")?,
         ];
-        // The numbers may be wrong, so memory is only reserved for the one operation that most have.
+        // The counts may be corrupt, so reserve room for only one operation, the common case.
         let mut command =
             Command { then: Vec::with_capacity(then.min(1) as usize), ..Command::default() };
         for _ in 0..compares {
@@ -529,7 +531,7 @@ fn read_bytes(reader: &mut Reader<'_>, field: &str) -> Result<Bytes, Malformed> 
     reader.bytes(length_of(length), field)
 }
 
-/// A length for the reader. One that does not fit into `usize` is longer than any buffer.
+/// Converts a length to `usize`, saturating: a length that does not fit exceeds any buffer anyway.
 fn length_of(length: u64) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }

@@ -1,5 +1,6 @@
 //! The commands in the log that change keys: one transaction per entry. The commands about
-//! sharding, leases and kept answers are in `ownership`, `leases` and `answers`.
+//! sharding, leases and the answers kept for retries are in the modules `ownership`, `leases` and
+//! `answers`.
 //!
 //! A [`Command`] is a list of compares, the operations to execute if all of them hold, and the
 //! operations to execute otherwise. Put, compare-and-swap, delete and batches are all expressed
@@ -32,7 +33,7 @@ use crate::store::query::Query;
 /// compare counts as at least `OPERATION_BYTES_MIN`.
 pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
-/// About the memory that an operation without a value takes while it is executed.
+/// The approximate memory that an operation without a value takes while it is executed.
 const OPERATION_BYTES_MIN: usize = 64;
 
 /// A transaction.
@@ -57,8 +58,8 @@ pub enum Keys {
 
 /// A condition on one key, or on each key of a range.
 ///
-/// A key that does not exist has the revisions and the version 0, but no value: a condition on its
-/// value does not hold. The same goes for a range without keys.
+/// For a key that does not exist, the revisions and the version count as 0, and every condition on
+/// the value fails. A range without keys is treated like a key that does not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The keys.
@@ -70,9 +71,9 @@ pub struct Compare {
 /// What a [`Compare`] tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Test {
-    /// Compares a number of the record with this one.
+    /// Compares a numeric field of the record with the given number.
     Number(Field, Relation, u64),
-    /// Compares the value with this one, byte by byte.
+    /// Compares the record's value with the given value, byte by byte.
     Value(Relation, Bytes),
     /// The `mod_revision` is one of these.
     RevisionAmong(Vec<u64>),
@@ -80,7 +81,7 @@ pub enum Test {
     RevisionNotAmong(Vec<u64>),
 }
 
-/// A number of a record.
+/// A numeric field of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
     /// The number of writes since the key was created.
@@ -89,7 +90,7 @@ pub enum Field {
     CreateRevision,
     /// The store's revision when the key was last changed.
     ModRevision,
-    /// The id of its lease; 0 if it has none, or only a time to live of its own.
+    /// The id of the key's lease; 0 if the key has no lease, or only its own time to live.
     Lease,
 }
 
@@ -122,23 +123,23 @@ pub enum Operation {
     Get(Bytes),
     /// Lists keys.
     List(Box<ListQuery>),
-    /// Sets how long a key lives. Writing a key again makes it live until it is deleted.
+    /// Sets how long a key lives. A later put of the key clears the expiry.
     Expire {
         /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
         key: Bytes,
-        /// How long it lives.
+        /// How long the key lives.
         expiry: Expiry,
     },
-    /// Executes a transaction with compares of its own. It shares the revision of the whole. As in
+    /// Executes a nested transaction, which shares the revision of the outermost transaction. As in
     /// etcd, its compares see the store as it was before the outermost transaction.
     Transaction(Box<Command>),
-    /// Reads a range at once, filtered and sorted.
+    /// Reads a range in one step, filtered and sorted.
     Query(Box<Query>),
     /// Like a put, but the key has to exist, and keeps its expiry.
     Rewrite {
         /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
         key: Bytes,
-        /// `None`: it also keeps its value.
+        /// The new value; `None` keeps the current value.
         value: Option<Bytes>,
     },
 }
@@ -152,9 +153,9 @@ pub enum Reply {
     Refused(Refusal),
     /// A lease was created.
     Granted {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
-        /// How long it lives after it was renewed.
+        /// The lease's time to live, counted from the last renewal.
         ttl_ms: u64,
     },
     /// Leases have ended, and their keys were deleted.
@@ -166,25 +167,25 @@ pub enum Reply {
     },
     /// There is no such lease. Nothing was changed.
     NoLease {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// There is a lease with this id already. Nothing was changed.
     LeaseExists {
-        /// Its id.
+        /// The id of the lease.
         id: u64,
     },
     /// Another command was carried out with the same retry key. Nothing was changed.
     RetryKeyReused,
-    /// Too many answers are kept for retries. Nothing was changed.
+    /// There is no room to keep another answer for retries. Nothing was changed.
     TooManyAnswers,
     /// There are too many leases, or keys that expire. Nothing was changed.
     NoRoomForLeases,
-    /// Older answers were forgotten.
+    /// Old answers that were kept for retries were discarded.
     Forgotten,
-    /// A view of the store was kept.
+    /// A copy-on-write clone of the store at this entry was saved for `take_checkpoint`.
     Checkpoint,
-    /// Older changes were forgotten.
+    /// Old changes were discarded from the history.
     Compacted {
         /// The oldest revision that can be read.
         oldest: u64,
@@ -195,7 +196,7 @@ pub enum Reply {
     WrongCluster(WrongCluster),
     /// This cluster follows the shard map of the command.
     MapSet {
-        /// Its epoch.
+        /// The epoch of the shard map.
         epoch: Epoch,
         /// Whether the command replaced the map.
         changed: bool,
@@ -212,23 +213,23 @@ pub enum Reply {
 /// Why the store does not execute a valid transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Its ranges, or a lease, would have more than 100,000 keys.
+    /// The transaction's ranges, or a lease, would have more than 100,000 keys.
     TooManyKeys,
-    /// Its results have more than 8 MiB.
+    /// The transaction's results exceed 8 MiB.
     ResultsTooLarge,
-    /// It gives a key a lease that does not exist.
+    /// The transaction attaches a key to a lease that does not exist.
     NoLease {
         /// The id of the lease.
         id: u64,
     },
-    /// It rewrites a key that does not exist.
+    /// The transaction rewrites a key that does not exist.
     NoKey,
-    /// It reads a revision that is older than the history.
+    /// The transaction reads a revision that is older than the history.
     Compacted {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// It reads a revision that the store has not reached.
+    /// The transaction reads a revision that the store has not reached.
     FutureRevision {
         /// The revision of the store.
         current: u64,
@@ -276,7 +277,7 @@ impl Command {
         Request::Transaction { command, only_reads, retry_key: None }
     }
 
-    /// Whether it lets keys expire, whatever its compares find.
+    /// Whether either branch of the transaction gives a key a time to live or a lease.
     pub(crate) fn has_expiries(&self) -> bool {
         self.operations().any(|operation| match operation {
             Operation::Expire { expiry, .. } => *expiry != Expiry::Never,
@@ -285,7 +286,7 @@ impl Command {
         })
     }
 
-    /// The leases that it gives to keys, whatever its compares find.
+    /// The ids of the leases that either branch attaches keys to, once per operation.
     pub(crate) fn leases(&self) -> Vec<u64> {
         let mut leases = Vec::new();
         for operation in self.operations() {
@@ -298,7 +299,7 @@ impl Command {
         leases
     }
 
-    /// Whether it changes no key, whatever its compares find.
+    /// Whether both branches of the transaction are read-only.
     pub fn only_reads(&self) -> bool {
         self.operations().all(|operation| match operation {
             Operation::Put { .. }
@@ -310,11 +311,11 @@ impl Command {
         })
     }
 
-    /// Checks the rules for transactions of clients that hold on every node. `length` is the length
-    /// of its encoding.
+    /// Checks a client's transaction against the limits that are the same on every node. `length`
+    /// is the length of the encoded transaction.
     pub fn validate(&self, length: usize) -> Result<(), Reason> {
         let weight = self.weight();
-        let size = length.max(weight.least) - weight.largest_value;
+        let size = length.max(weight.estimated_bytes) - weight.largest_value;
         if TRANSACTION_BYTES_MAX < size {
             return Err(Reason::invalid(format!(
                 "a transaction has at most 8 MiB besides its largest value, this one has {size} bytes"
@@ -323,20 +324,20 @@ impl Command {
         self.check_lists().map(drop)
     }
 
-    /// The size of the largest value that it writes.
+    /// The size of the largest value that the transaction writes.
     pub fn largest_value(&self) -> usize {
         self.weight().largest_value
     }
 
-    /// The keys that decide which cluster can execute it. A range counts with the prefix of its
-    /// keys if that has a hash tag.
+    /// The keys that decide which cluster can execute the transaction. A range contributes the
+    /// common prefix of its keys if that prefix has a hash tag (`{tag}`; see `routing_key`).
     pub(crate) fn routing_keys(&self) -> Vec<&[u8]> {
-        let mut scopes = Vec::with_capacity(self.then.len() + 1);
-        self.add_scopes(&mut scopes);
-        scopes.into_iter().flatten().collect()
+        let mut routing_keys = Vec::with_capacity(self.then.len() + 1);
+        self.add_routing_keys(&mut routing_keys);
+        routing_keys.into_iter().flatten().collect()
     }
 
-    /// The keys that it reads or writes.
+    /// The keys that the transaction reads or writes.
     pub fn key_ranges(&self) -> Vec<KeyRange> {
         let range_of = |keys: &Keys| match keys {
             Keys::One(key) => KeyRange::of_key(key),
@@ -359,11 +360,12 @@ impl Command {
         ranges
     }
 
-    /// Whether it has a range whose keys can be in several slots, and another compare or operation.
+    /// Whether the transaction combines a range that can span several slots of the shard map with
+    /// any other compare or operation.
     pub(crate) fn mixes_slots(&self) -> bool {
-        let mut scopes = Vec::new();
-        self.add_scopes(&mut scopes);
-        1 < scopes.len() && scopes.iter().any(Option::is_none)
+        let mut routing_keys = Vec::new();
+        self.add_routing_keys(&mut routing_keys);
+        1 < routing_keys.len() && routing_keys.iter().any(Option::is_none)
     }
 
     fn operations(&self) -> impl Iterator<Item = &Operation> {
@@ -371,18 +373,18 @@ impl Command {
     }
 
     /// Adds the routing key of each compare and operation; `None` for a range without one.
-    fn add_scopes<'a>(&'a self, scopes: &mut Vec<Option<&'a [u8]>>) {
-        scopes.extend(self.compares.iter().map(|compare| compare.keys.routing_key()));
+    fn add_routing_keys<'a>(&'a self, routing_keys: &mut Vec<Option<&'a [u8]>>) {
+        routing_keys.extend(self.compares.iter().map(|compare| compare.keys.routing_key()));
         for operation in self.operations() {
             match operation {
                 Operation::Put { key, .. }
                 | Operation::Rewrite { key, .. }
                 | Operation::Expire { key, .. }
-                | Operation::Get(key) => scopes.push(Some(key)),
-                Operation::Delete(keys) => scopes.push(keys.routing_key()),
-                Operation::List(query) => scopes.push(routing_key(&query.range)),
-                Operation::Query(query) => scopes.push(routing_key(&query.range)),
-                Operation::Transaction(inner) => inner.add_scopes(scopes),
+                | Operation::Get(key) => routing_keys.push(Some(key)),
+                Operation::Delete(keys) => routing_keys.push(keys.routing_key()),
+                Operation::List(query) => routing_keys.push(routing_key(&query.range)),
+                Operation::Query(query) => routing_keys.push(routing_key(&query.range)),
+                Operation::Transaction(inner) => inner.add_routing_keys(routing_keys),
             }
         }
     }
@@ -390,11 +392,11 @@ impl Command {
     fn weight(&self) -> Weight {
         let own =
             OPERATION_BYTES_MIN * (self.compares.len() + self.then.len() + self.otherwise.len());
-        let mut sum = Weight { least: own, largest_value: 0 };
+        let mut sum = Weight { estimated_bytes: own, largest_value: 0 };
         for operation in self.operations() {
             let other = match operation {
                 Operation::Put { value, .. } | Operation::Rewrite { value: Some(value), .. } => {
-                    Weight { least: value.len(), largest_value: value.len() }
+                    Weight { estimated_bytes: value.len(), largest_value: value.len() }
                 }
                 Operation::Transaction(inner) => inner.weight(),
                 Operation::Delete(_)
@@ -404,13 +406,13 @@ impl Command {
                 | Operation::Query(_)
                 | Operation::Rewrite { value: None, .. } => continue,
             };
-            sum.least += other.least;
+            sum.estimated_bytes += other.estimated_bytes;
             sum.largest_value = sum.largest_value.max(other.largest_value);
         }
         sum
     }
 
-    /// Checks both lists, and those of the transactions inside. Returns the keys that are put.
+    /// Validates both branches, including nested transactions. Returns the keys that are put.
     fn check_lists(&self) -> Result<BTreeSet<&[u8]>, Reason> {
         let mut all = BTreeSet::new();
         for list in [&self.then, &self.otherwise] {
@@ -451,7 +453,7 @@ impl Command {
 /// The size of a transaction for [`TRANSACTION_BYTES_MAX`].
 struct Weight {
     /// `OPERATION_BYTES_MIN` for each compare and operation, and the size of all values.
-    least: usize,
+    estimated_bytes: usize,
     largest_value: usize,
 }
 
@@ -464,8 +466,9 @@ impl Keys {
     }
 }
 
-/// What decides the slot of all keys of a range: its only key, or a prefix with a hash tag. `None`
-/// if they can be in several slots.
+/// The key that routes a whole range to one slot of the shard map: the range's only key, or a
+/// common prefix with a hash tag (in `{user:7}/name`, only `user:7` is hashed). `None` if the range
+/// can span several slots.
 pub fn routing_key(range: &KeyRange) -> Option<&[u8]> {
     if let Some(key) = range.single_key() {
         return Some(key);
@@ -474,8 +477,8 @@ pub fn routing_key(range: &KeyRange) -> Option<&[u8]> {
     (hashed_part(prefix).len() < prefix.len()).then_some(prefix)
 }
 
-/// What a put or delete stands for: compares, the operation, and what to read if a compare does not
-/// hold. `None` for other requests.
+/// Splits a put or delete into the parts of a transaction: the compares, the write, and the read to
+/// execute if a compare does not hold. `None` for other requests.
 fn parts_of(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operation>)> {
     let (key, condition, operation) = match request {
         Request::Put { key, value, condition } => {
@@ -518,7 +521,7 @@ impl Test {
 }
 
 impl Relation {
-    /// Whether two things in this order have this relation.
+    /// Whether the result of a comparison satisfies this relation.
     pub fn holds(self, order: Ordering) -> bool {
         match self {
             Relation::Equal => order.is_eq(),

@@ -22,7 +22,7 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     /// Appends an entry.
     ///
     /// # Panics
-    /// If its key is not above the last one.
+    /// If `key` is not greater than the previous key.
     pub fn push(&mut self, key: K, value: V) {
         assert!(self.last_key().is_none_or(|last| *last < key), "keys must be in ascending order");
         if self.entries.is_full() {
@@ -37,7 +37,8 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
 
     /// The key of the last entry.
     pub fn last_key(&self) -> Option<&K> {
-        // A full leaf is finished only when the next entry comes, so the last entry is always here.
+        // A full leaf is finished only by the next `push`, so the last entry is always in
+        // `entries`.
         self.entries.last().map(|(key, _)| key)
     }
 
@@ -61,8 +62,8 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     }
 }
 
-/// Builds the level above these nodes: as few inner nodes as possible, whose widths differ by at
-/// most one.
+/// Builds the level above these nodes: as few inner nodes as possible, whose numbers of children
+/// differ by at most one.
 fn level_above<K, V, const WIDTH: usize>(
     nodes: Vec<(K, Node<K, V, WIDTH>)>,
 ) -> Vec<(K, Node<K, V, WIDTH>)> {

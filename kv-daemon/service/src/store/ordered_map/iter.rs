@@ -15,7 +15,7 @@ pub struct Range<'a, K, V, const WIDTH: usize> {
     entries: slice::Iter<'a, (K, V)>,
 }
 
-/// The same in descending order.
+/// An iterator over the entries from some key down, in descending order.
 pub struct RangeDown<'a, K, V, const WIDTH: usize> {
     above: Vec<slice::Iter<'a, Node<K, V, WIDTH>>>,
     entries: slice::Iter<'a, (K, V)>,

@@ -1,4 +1,4 @@
-//! An ordered map with cheap clones that do not change: a copy-on-write B+ tree.
+//! An ordered map whose clones are cheap and unaffected by later changes: a copy-on-write B+ tree.
 //!
 //! A clone (a "view") shares all nodes of the map and only increments one reference count. A change
 //! copies only those nodes on the path to the changed entry that a view still shares. So a view
@@ -18,7 +18,7 @@
 //! - A leaf holds at most `WIDTH` entries, an inner node at most `WIDTH` children and at least two.
 //! - Nodes are at least one third full, except the root and the nodes on the right edge, where
 //!   ascending keys are appended. Most nodes are much fuller: a full node first moves entries to a
-//!   sibling with free space, and is split only if there is none nearby.
+//!   sibling with free space, and is split only if no nearby sibling has any.
 //!
 //! The map never inspects values. The order of the keys is that of `K`.
 
@@ -174,12 +174,13 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
         }
     }
 
-    /// Makes space for a key whose child is full. Afterwards the key may belong to another child.
+    /// Makes space for `key` in the full child `at`. Afterwards `key` may belong to another child.
     fn make_space(&mut self, at: usize, key: &K, on_right_edge: bool) {
         let last = self.children.len() - 1;
         for distance in 1..=SIBLING_DISTANCE_MAX {
-            // Balancing two siblings halves the free space with each step towards the full child.
-            // Less than an eighth of a node is not worth moving entries for.
+            // Entries are shifted by balancing adjacent siblings. Each such step halves the free
+            // space that reaches the full child, so a distant sibling needs more. Moving entries is
+            // not worthwhile for less than an eighth of a node.
             let free_min = (1 << distance).max(WIDTH / 8);
             let has_space = |node: &Node<K, V, WIDTH>| node.width() + free_min <= WIDTH;
             if distance <= at && has_space(&self.children[at - distance]) {

@@ -1,5 +1,5 @@
-//! Removes entries and keeps nodes at least one third full: a node with fewer entries is merged
-//! with a neighbour or, if that would be too much for one node, gets entries from it.
+//! Removes entries and keeps nodes at least one third full. A node that falls below this is merged
+//! with a neighbour or, if the two do not fit into one node, takes entries from the neighbour.
 
 use std::borrow::Borrow;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Compares the map with the one of the standard library, checks that views do not change, and
+//! Compares the map with the standard `BTreeMap`, checks that views (clones) do not change, and
 //! measures how full the nodes are.
 
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// After any operations, the map equals the one of the standard library, each view equals the
-    /// map at the time it was taken, and the rules in `mod.rs` hold.
+    /// After any operations, the map equals a `BTreeMap` given the same operations, each view
+    /// equals the map at the time the view was taken, and the rules in `mod.rs` hold.
     #[test]
     fn the_map_equals_the_standard_one_and_views_do_not_change(steps in steps()) {
         let (mut tree, mut model) = (NarrowMap::default(), BTreeMap::new());
@@ -81,7 +81,7 @@ proptest! {
         }
     }
 
-    /// Ranges equal those of the standard library, for start keys that exist and for others.
+    /// Ranges equal those of a `BTreeMap`, whether or not the start key exists.
     #[test]
     fn ranges_equal_those_of_the_standard_map(keys in vec(0..200_u16, 0..120), from in 0..200_u16) {
         let (mut tree, mut model) = (NarrowMap::default(), BTreeMap::new());
@@ -165,7 +165,7 @@ fn a_change_copies_only_the_path_to_it() {
     tree.remove(&60_000);
     assert!(
         leaves(&tree) == leaves(&view) && changed_leaves(&tree, &view) == 0,
-        "nothing was changed"
+        "removing an absent key must copy nothing"
     );
     *tree.get_mut(&5000).expect("one of the keys") = 7;
     assert_eq!(changed_leaves(&tree, &view), 1);

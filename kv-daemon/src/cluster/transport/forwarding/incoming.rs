@@ -23,8 +23,8 @@ use kv_service::codec::{Parts, decode_request, encode_result};
 use kv_service::frame::{put_answer, read_request, take_frame};
 use kv_service::request::{Failure, Outcome, Reason};
 
-/// Requests of one connection that may be in progress at a time. Further ones are answered with
-/// "busy".
+/// How many requests of one connection may be in progress at a time. Further requests are answered
+/// with "busy".
 const IN_PROGRESS_MAX: usize = 4096;
 /// Connections with forwarded requests that one peer may have open.
 const CONNECTIONS_MAX: usize = 4;
@@ -51,12 +51,12 @@ impl Shared {
             Box::new(|(id, result): (u64, Parts), chunk| put_answer(chunk, id, &result)),
         );
         let reading = self.clone().read_forwarded(sender, answers, body);
-        // Large values are received on the tokio worker, where they delay neither heartbeats nor
+        // Large values are received on the `bulk` runtime, where they delay neither heartbeats nor
         // fast requests of clients.
         let reading =
             if is_large { self.threads.bulk.spawn(reading) } else { tokio::spawn(reading) };
-        // A peer uses one connection for small and one for large requests. Further ones are left
-        // over from failures that this node has not noticed.
+        // A peer uses one connection for small and one for large requests. Any further connections
+        // are left over from failures that this node has not noticed, so the oldest can be closed.
         let peer = self.peer(sender);
         let mut streams = lock(&peer.forwarded_streams);
         streams.retain(|stream| !stream.is_finished());
@@ -145,7 +145,7 @@ impl Shared {
     }
 }
 
-/// Ends the response when the reading task ends: after the last answer, or when it is cancelled.
+/// Ends the response when the reading task ends: after the last answer, or on cancellation.
 struct CloseOnDrop(Arc<AnswerQueue>);
 
 impl Drop for CloseOnDrop {

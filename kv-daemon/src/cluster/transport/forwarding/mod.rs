@@ -1,4 +1,4 @@
-//! Forwards requests of clients to the leader, and returns its answers.
+//! Forwards client requests to the leader, and returns the leader's answers.
 //!
 //! One connection carries hundreds of requests at a time, and their answers arrive in any order. A
 //! request that may have left this node is never sent again, because the leader could apply it

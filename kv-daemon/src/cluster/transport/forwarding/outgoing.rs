@@ -1,8 +1,10 @@
-//! The requests that this node forwards: frames in the endless body of a `POST /raft/propose`, or
-//! `propose-large`. The body of the response is endless too, and contains the answers.
+//! Sends the requests that this node forwards, as frames in the never-ending body of a `POST` to
+//! `/raft/propose` or `/raft/propose-large`. The answers arrive in the response body, which never
+//! ends either.
 //!
-//! Requests that are queued together are written together. None is sent before the peer has
-//! accepted the connection with a response head, so a peer that refuses it has received none.
+//! Requests that are queued together are written together. Nothing is sent until the peer's
+//! response headers accept the connection, so a peer that refuses the connection has received no
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,8 +36,8 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Larger requests have a connection of their own, so that small ones do not wait behind them.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// Requests that may be queued for one connection, and their bytes. An empty queue accepts one of
-/// any size.
+/// The maximum number and total size of the requests queued for one connection. An empty queue
+/// accepts one request of any size.
 const QUEUED_MAX: usize = 4096;
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 
@@ -43,8 +45,8 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 pub(in crate::cluster::transport) struct ForwardQueue {
     path: &'static str,
     link: PeerLink,
-    /// After other connections with the peer were replaced because it had stopped answering, this
-    /// one is closed if nothing arrives on it within this time.
+    /// When the Raft streams with the peer are reopened because it stopped answering, this
+    /// connection may be stuck too. It is closed if nothing arrives on it within this time.
     silence_max: Duration,
     queue: Arc<SendQueue<QueuedRequest>>,
     /// The callers that wait for an answer, by the id of their request.
@@ -94,14 +96,15 @@ pub(in crate::cluster::transport) async fn forward(
     shared.start(peer, task);
     tokio::select! {
         biased;
-        // An error is not expected: a caller is removed only after it was answered, or by itself.
+        // An error is not expected: the sender in `callers` is dropped only after it has sent an
+        // answer, or when this function stops waiting.
         forwarded = answered => forwarded.unwrap_or(Forwarded::Broken),
         () = give_up => caller.give_up(),
     }
 }
 
-/// Removes the caller when it stops waiting, also when it is cancelled. Its request is then not
-/// sent any more.
+/// Removes the entry from `callers` when `forward` returns or is cancelled. A request that is still
+/// queued is then never sent.
 struct RemoveCallerOnDrop<'a> {
     requests: &'a ForwardQueue,
     id: u64,
@@ -150,8 +153,8 @@ impl ForwardQueue {
         let this = self.clone();
         Box::new(move |queued, chunk| {
             let QueuedRequest { id, encoded, deadline, hops } = queued;
-            // A request without a caller is not sent. The others are marked before any byte is
-            // written.
+            // A request without a caller is not sent. Any other request is marked as sent before
+            // its first byte is written.
             let mut callers = lock(&this.callers);
             let Some(caller) = callers.get_mut(&id) else { return };
             caller.is_sent = true;
@@ -245,8 +248,8 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
     requests.queue.set_readable(true);
 
     let mut buffer = BytesMut::new();
-    // Set when other connections with the peer were replaced because it stopped answering. If this
-    // one still works, something arrives on it before that time.
+    // Set when the Raft streams with the peer were reopened because it stopped answering. Unless
+    // data arrives by then, we assume that this connection is stuck too.
     let mut give_up_at: Option<Instant> = None;
     loop {
         let silent_for_too_long = async {

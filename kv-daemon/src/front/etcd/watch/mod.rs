@@ -1,5 +1,5 @@
-//! A stream with many watches: creates and cancels them, and reports their progress. `watcher` reads and
-//! sends the events of each.
+//! A stream with many watches: creates and cancels them, and reports their progress. `watcher`
+//! reads and sends the events of each watch.
 
 mod watcher;
 
@@ -23,7 +23,8 @@ use kv_service::request::ReadLevel;
 const NO_WATCH: i64 = -1;
 /// How often a stream checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a watch with `progress_notify` is without a response. This is what kubeadm sets for etcd.
+/// A watch with `progress_notify` gets a progress report after this long without a response.
+/// kubeadm configures etcd with the same interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct WatchStream<'a> {
@@ -31,7 +32,7 @@ struct WatchStream<'a> {
     watchers: BTreeMap<i64, Watcher>,
     /// Yields the id of a watch when it may have events.
     woken: SelectAll<BoxStream<'static, i64>>,
-    /// The lowest id that this node has not chosen yet.
+    /// The next candidate for a server-assigned watch id.
     next_id: i64,
 }
 
@@ -46,12 +47,13 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
             Some(id) = stream.woken.next() => drop(stream.advance(id, u64::MAX).await?),
             _ = check.tick() => stream.notify_of_progress().await?,
         }
-        // Requests and events may be ready for a long time without a pause.
+        // Yield now and then, because requests and events may keep this loop busy for a long time.
         tokio::task::consume_budget().await;
     }
 }
 
-/// After the last request the watches go on, until the client cancels the call.
+/// Returns the next request. After the last request, waits until the client cancels the call, so
+/// that the watches keep running.
 async fn next_request(call: &mut Call<'_>) -> Result<WatchRequest, Status> {
     if let Some(request) = call.receive().await? {
         return Ok(request);
@@ -76,7 +78,8 @@ impl WatchStream<'_> {
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
         let context = Arc::clone(&self.call.context);
-        // Otherwise a follower could send a write that was acknowledged before the watch began.
+        // A watch that starts "now" needs a linearizable read. A lagging follower could otherwise
+        // report a write that was acknowledged before the watch began.
         let level = match request.start_revision == 0 {
             true => ReadLevel::Linearizable,
             false => ReadLevel::Stale { max_stale: None },
@@ -134,8 +137,8 @@ impl WatchStream<'_> {
         self.call.send(WatchResponse { header, watch_id, canceled: true, ..why }).await
     }
 
-    /// Sends the next events of a watch, but none after the revision `last`. Returns whether it has more
-    /// up to there.
+    /// Sends the next events of a watch, but none after the revision `last`. Returns whether more
+    /// events up to `last` may remain.
     async fn advance(&mut self, id: i64, last: u64) -> Result<bool, Status> {
         self.call.context.check()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
@@ -145,8 +148,9 @@ impl WatchStream<'_> {
         }
     }
 
-    /// Sends the events of these watches up to the current revision, and then that revision. A client that
-    /// reconnects continues after it, so it must not be above or below the position of any of them.
+    /// Sends the events of these watches up to the current revision, then reports that revision. A
+    /// client that reconnects resumes after the reported revision, so every one of these watches
+    /// must have reached exactly that revision.
     async fn report_progress(&mut self, watch_id: i64, ids: Vec<i64>) -> Result<(), Status> {
         let revision = self.call.context.shared.node.revision();
         for id in &ids {

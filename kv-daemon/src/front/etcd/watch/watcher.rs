@@ -1,7 +1,8 @@
-//! One watch of a stream: reads its events from the history, and sends them.
+//! One watch on an etcd `Watch` stream: reads events from the store's history and sends them.
 //!
-//! A client of etcd continues after the revision of its last event. So the events of one revision are
-//! never split between responses, except into fragments that the client has asked for.
+//! After a reconnect, an etcd client resumes after the revision of its last event. So the events of
+//! one revision are never split between responses, except into fragments that the client has asked
+//! for.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,17 +29,17 @@ use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::Watch;
 
-/// The size of a response with several revisions, and of a fragment with several events. Most clients
-/// refuse messages of more than 4 MiB.
+/// The size limit for a response with several revisions, or a fragment with several events. Most
+/// clients refuse messages of more than 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// About the memory of a watch besides its keys.
+/// The approximate memory use of a watch, not counting its keys.
 const WATCH_BYTES: usize = 1 << 10;
-/// About the memory of an event besides its keys and values.
+/// The approximate memory use of an event, not counting its keys and values.
 const EVENT_BYTES: usize = 512;
 
 pub struct Watcher {
     pub id: i64,
-    /// The first revision that it wants.
+    /// The first revision that the client asked for.
     pub start: u64,
     pub wants_progress: bool,
     pub last_response: Instant,
@@ -48,7 +49,7 @@ pub struct Watcher {
     wants_fragments: bool,
     watch: Watch,
     open: Arc<OpenWatch>,
-    /// How many bytes its next events need, and since when there are not enough.
+    /// Set while memory is short: the bytes that the next events need, and when the wait began.
     waits_for_memory: Option<(usize, Instant)>,
     /// Ends the stream that [`Watcher::open`] has returned.
     stop_waking: AbortHandle,
@@ -63,16 +64,16 @@ pub enum Position {
 }
 
 impl Watcher {
-    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields its id whenever
-    /// it may have events.
+    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields `id`
+    /// whenever the watch may have new events.
     pub fn open(
         context: &Context,
         id: i64,
         request: WatchCreateRequest,
         revision: u64,
     ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
-        // Copies, so that the watch does not keep the buffer of the request. An empty key means the
-        // lowest key.
+        // Copy the keys, so that the watch does not keep the request's buffer alive. An empty key
+        // means the lowest key.
         let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
         let range = convert::range(&key, &Bytes::copy_from_slice(&request.range_end))?;
         if !range.ends_after(&range.start) {
@@ -115,7 +116,8 @@ impl Watcher {
         Ok((watcher, woken.boxed()))
     }
 
-    /// Sends the next events, but none after the revision `last`. If there are more, the watch is woken.
+    /// Sends the next events, but none after the revision `last`. If more events remain, the stream
+    /// returned by `open` yields again.
     pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Position, Status> {
         if self.open.has_ended() {
             return Err(Status::NO_LEADER);
@@ -149,12 +151,12 @@ impl Watcher {
             let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
             return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
-        // Everything is reserved at once. Otherwise watches could wait for each other's memory for ever.
+        // Reserve all the memory at once. Watches that reserved it in parts could deadlock.
         let bytes =
             if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
         self.waits_for_memory = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
         if self.waits_for_memory.is_some() {
-            // It keeps no events meanwhile, but reads them again.
+            // Drop the events while waiting for memory, and read them again later.
             return Ok(self.rewind(first.id.revision));
         }
         let (header, watch_id) = (call.context.header_at(next - 1), self.id);
@@ -175,7 +177,8 @@ impl Watcher {
     /// Reads the events for one response. They are whole revisions, up to `last`.
     fn read(&mut self, store: &SharedStore, last: u64) -> Result<Vec<Event>, Compacted> {
         let mut events = self.open.read(&mut self.watch, store)?;
-        // The read may have stopped inside a revision. If that is the first with events, read its rest.
+        // The read may have stopped inside a revision. If that is the revision of the first event,
+        // read the rest of the revision.
         while events.first().is_some_and(|first| first.id.revision == self.watch.next().revision) {
             events.extend(self.open.read(&mut self.watch, store)?);
         }
@@ -205,7 +208,8 @@ impl Drop for Watcher {
     }
 }
 
-/// The number of events in as many of these groups as fit into one response. The first always fits.
+/// Counts the events in the leading groups that fit into one response. The first group is always
+/// included, whatever its size.
 fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {
@@ -218,7 +222,8 @@ fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     count
 }
 
-/// One fragment is encoded while the one before it is still being sent.
+/// The memory needed to send `events` in fragments. Two fragments exist at a time: one is encoded
+/// while the previous one is still being sent.
 fn memory_for_fragments(events: &[Event]) -> usize {
     events.len() * EVENT_BYTES + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
 }

@@ -1,4 +1,4 @@
-//! `POST /carp/ask`: a request of another cluster, as `kv_service::codec` writes it; see
+//! `POST /carp/ask`: serves a request from another cluster, encoded with `kv_service::codec`; see
 //! `sharding::remote`. The body of a 200 contains the answer or the failure; any other status means
 //! that the request was not started.
 
@@ -16,7 +16,7 @@ use kv_service::codec::{decode_request, encode_result};
 use kv_service::request::Request;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
-/// The largest size of a request without its largest value: a transaction, and a little more.
+/// The size limit for a request, not counting its largest value: a full transaction plus 1 MiB.
 const REST_BYTES_MAX: u64 = TRANSACTION_BYTES_MAX as u64 + (1 << 20);
 
 /// Answers a request of another cluster.
@@ -44,7 +44,8 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         let result = node.ask(request, deadline, origin).await;
         add_checksum(&encode_result(&result))
     };
-    // It may be a long list, and other nodes wait for this thread too.
+    // Run in the background: the answer may be a long list, and the current thread also serves
+    // other nodes.
     let answer = context.api.shared.in_background(answer).await;
     Ok(reply::with_type(StatusCode::OK, &reply::BYTES, answer))
 }

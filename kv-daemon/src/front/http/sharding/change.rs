@@ -27,16 +27,17 @@ const CHANGE_BYTES_MAX: u64 = 64 << 10;
 /// How long another cluster may take to return its map.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `PUT /carp`: replaces the shard map. 200 when it is in force here; the other clusters fetch it.
-/// Refused if another cluster would refuse it. `?dry_run` only says whether this cluster accepts
-/// it.
+/// `PUT /carp`: replaces the shard map. Returns 200 once the new map is in force in this cluster;
+/// the other clusters fetch it later. Fails if another cluster would refuse the map. `?dry_run`
+/// only checks whether this cluster would accept the map.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_more_params_or_conditions()?;
     let text = context.body(JSON_BYTES_MAX as u64).await?.bytes;
     let serving = context.serving_for_change()?;
     if is_dry_run {
-        // Every key written so far has to be counted.
+        // The dry run counts the keys in slots that this cluster would lose, so it must see every
+        // committed write.
         let barrier = serving.handle.read_barrier(Some(context.deadline)).await;
         let unconfirmed =
             |_| Failure { reason: Reason::NoLeader, outcome: Some(Outcome::NotApplied) };
@@ -73,8 +74,8 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     }
 }
 
-/// Whether `cluster`, which this node belongs to, accepts the map: the answer of `PUT /carp`
-/// without its effect.
+/// Checks whether this node's cluster, `cluster`, would accept `map`. Responds like `PUT /carp`,
+/// but changes nothing.
 async fn dry_run(
     view: Store,
     cluster: MemberId,
@@ -126,9 +127,9 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
-/// `POST /carp/check`: asks a node of every cluster for its map and compares it with ours. The
-/// `state` of its map is `same`, `older`, `newer`, `conflict` (another map of the same epoch), or
-/// `unknown` with an `error`. 200 even if maps differ.
+/// `POST /carp/check`: asks a node of every cluster for its map and compares it with ours. Each
+/// cluster's `state` is `same`, `older`, `newer`, `conflict` (a different map with the same epoch),
+/// or `unknown` with an `error`. 200 even if maps differ.
 pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let ownership = require_ownership(&context)?;
@@ -168,7 +169,7 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused>
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
-/// A change as a client writes it.
+/// A change to the shard map, as JSON in the body of `POST /carp/plan`.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 enum ChangeText {

@@ -1,5 +1,6 @@
-//! `/carp` and below: the shard map. [`show`] returns the map and statistics of its slots,
-//! [`change`] replaces it and plans changes, [`ask`] answers requests of other clusters.
+//! Handlers of `/carp` and below, for the shard map: keys are hashed to slots, and the map assigns
+//! each slot to a cluster. [`show`] returns the map and statistics of its slots, [`change`]
+//! replaces the map and plans changes, [`ask`] answers requests of other clusters.
 
 pub mod ask;
 pub mod change;

@@ -1,4 +1,5 @@
-//! Handlers that show the shard map, and statistics of its slots, as this node knows them.
+//! Handlers that show the shard map, and statistics of its slots, as this node knows them. Keys are
+//! hashed to slots, and the map assigns each slot to a member, which is a cluster.
 
 use std::fmt::Write as _;
 
@@ -37,7 +38,7 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if let Some(known) = wait {
         let mut epochs = context.node.sharding.epochs();
         let newer = epochs.wait_for(|epoch| known < *epoch);
-        // After a timeout the map is still the known one, so the answer is 304.
+        // After a timeout the client already has the current map, so the answer is 304.
         let _ = tokio::time::timeout_at(context.deadline.into(), newer).await;
     }
     let ownership = require_ownership(&context)?;
@@ -63,7 +64,8 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(response)
 }
 
-/// `GET /carp.txt`: the map as a membership table of the CARP draft.
+/// `GET /carp.txt`: the map in the membership table format of the Internet draft for CARP (Cache
+/// Array Routing Protocol).
 pub async fn text(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let ownership = require_ownership(&context)?;
@@ -84,7 +86,7 @@ pub async fn text(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     }
 }
 
-/// A cluster with this many slots as a line of the table; `None` if it has no URL.
+/// Converts a cluster and its slot count to a table row; `None` if the cluster has no URL.
 fn table_member((member, slots): (&carp::Member, usize)) -> Option<TableMember> {
     let url = member.urls.first()?.trim_end_matches('/');
     let (scheme, authority) = url.split_once("://").unwrap_or(("http", url));
@@ -99,7 +101,7 @@ fn table_member((member, slots): (&carp::Member, usize)) -> Option<TableMember> 
         state_time_s: 0,
         up: member.state == MemberState::Active,
         load_factor: member.effective_weight().max(1),
-        // Shows the number of slots; a table of the draft has no field for them.
+        // The draft has no field for the number of slots, so it is shown as the cache size.
         cache_mb: u32::try_from(slots).unwrap_or(u32::MAX),
     })
 }
@@ -180,7 +182,7 @@ pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused>
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
-/// 16 hex digits that are equal for equal maps.
+/// A hash of the map, as 16 hex digits.
 pub fn digest(map: &ShardMap) -> String {
     format!("{:016x}", XxHash64::oneshot(0, map.to_json().as_bytes()))
 }
@@ -291,7 +293,7 @@ mod tests {
 
     use super::*;
 
-    /// With TLS, the table once had URLs like `http://https://db1:8001/carp.txt`.
+    /// Regression: with TLS, the table used to have URLs like `http://https://db1:8001/carp.txt`.
     #[test]
     fn a_table_has_the_addresses_of_the_urls() {
         for (url, address, port, table_url) in [
