@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use twox_hash::XxHash64;
 
 use super::ordered_map::OrderedMap;
@@ -77,6 +77,15 @@ enum StoredReply {
 
 /// The answers as they are stored in a snapshot.
 pub(crate) type StoredAnswers = Vec<(Bytes, Answered)>;
+
+/// A retry key that is encoded as one string of bytes. serde would encode a slice byte by byte.
+pub(crate) struct KeyBytes<'a>(&'a [u8]);
+
+impl Serialize for KeyBytes<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
 
 /// Whether the kept answer includes the values that the write has read. For a put or delete the
 /// values are omitted: if the condition fails, the client only gets the revision.
@@ -200,8 +209,11 @@ impl Answers {
         self.by_index.iter().next().map(|((index, _), ())| Index(*index))
     }
 
-    pub fn to_stored(&self) -> StoredAnswers {
-        self.by_key.iter().map(|(key, answered)| (key.to_bytes(), answered.clone())).collect()
+    /// The answers for a snapshot. They are encoded like [`StoredAnswers`], but not copied.
+    pub fn to_stored(&self) -> Vec<(KeyBytes<'_>, &Answered)> {
+        let mut stored = Vec::with_capacity(self.by_key.len());
+        stored.extend(self.by_key.iter().map(|(key, answer)| (KeyBytes(key.as_bytes()), answer)));
+        stored
     }
 
     /// Rebuilds the answers from a snapshot, and validates them. The error says what is wrong with

@@ -56,7 +56,7 @@ use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use raft_core::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use twox_hash::XxHash64;
 
 use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -88,7 +88,7 @@ const EXTRAS_BYTES_MAX: usize = 3 << 30;
 const EXTRAS_FORMAT: Configuration<LittleEndian, Varint> = bincode::config::standard();
 
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Extras {
     leases: StoredLeases,
     answers: StoredAnswers,
@@ -127,13 +127,17 @@ impl SnapshotEncoder {
 
 impl SnapshotSource for SnapshotEncoder {
     fn next_piece(&mut self) -> Option<Bytes> {
-        let mut piece = Vec::with_capacity(self.piece_capacity());
+        let mut piece = Vec::new();
         if !self.has_begun {
             self.has_begun = true;
             let (ownership, extras) = (ownership_bytes(&self.view), extras_bytes(&self.view));
             put_header(&mut piece, &self.view, ownership.len(), extras.len());
-            self.rest = [ownership, extras].concat().into();
+            self.rest =
+                if ownership.is_empty() { extras } else { [ownership, extras].concat() }.into();
         }
+        piece.reserve_exact(
+            (self.piece_capacity() + self.rest.len()).min(PIECE_BYTES) - piece.len(),
+        );
         self.rest.advance(put_prefix(&mut piece, &self.rest));
         if !self.rest.is_empty() {
             return Some(Bytes::from(piece));
@@ -214,7 +218,8 @@ fn extras_bytes(store: &Store) -> Vec<u8> {
     if store.leases == Leases::default() && store.answers == Answers::default() {
         return Vec::new();
     }
-    let extras = Extras { leases: store.leases.to_stored(), answers: store.answers.to_stored() };
+    // bincode encodes this pair like the two fields of `Extras`.
+    let extras = (store.leases.to_stored(), store.answers.to_stored());
     let bytes = bincode::serde::encode_to_vec(extras, EXTRAS_FORMAT);
     let bytes = bytes.expect("numbers, bytes and lists can be encoded");
     assert!(bytes.len() <= EXTRAS_BYTES_MAX, "the leases and answers take more than 3 GiB");
@@ -260,12 +265,15 @@ fn put_change_head(out: &mut Vec<u8>, id: EventId, change: &Change) {
 
 /// Writes a record without its value; `None`: the key does not exist.
 fn put_record_head(out: &mut Vec<u8>, key: &Key, stored: Option<&Stored>) {
-    out.put_u64_le(stored.map_or(0, |it| it.create_revision));
-    out.put_u64_le(stored.map_or(0, |it| it.mod_revision));
-    out.put_u64_le(stored.map_or(0, |it| it.version));
-    out.put_u64_le(stored.map_or(0, |it| it.lease));
-    out.put_u32_le(stored.map_or(0, |it| it.value.len() as u32));
-    out.put_u16_le(key.as_bytes().len() as u16);
+    // Built on the stack, so that the capacity of `out` is checked once and not for each field.
+    let mut head = [0; RECORD_HEAD_BYTES];
+    if let Some(stored) = stored {
+        let numbers = [stored.create_revision, stored.mod_revision, stored.version, stored.lease];
+        head[..32].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+        head[32..36].copy_from_slice(&(stored.value.len() as u32).to_le_bytes());
+    }
+    head[36..].copy_from_slice(&(key.as_bytes().len() as u16).to_le_bytes());
+    out.put_slice(&head);
     out.put_slice(key.as_bytes());
 }
 
