@@ -1,15 +1,19 @@
-//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call with its own task. warp
-//! is not used here, because its responses cannot end with trailers, which gRPC needs.
+//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call, and all of them run in
+//! the task of the connection. warp is not used here, because its responses cannot end with
+//! trailers, which gRPC needs.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use h2::server::{Builder, SendResponse};
+use futures_util::stream::FuturesUnordered;
+use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use warp::http::Request;
 
@@ -32,6 +36,10 @@ const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 const HEADERS_BYTES_MAX: u32 = 8 << 10;
 /// How many unsent bytes are buffered per stream before the sending task has to wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
+/// After this many calls have ended, their responses are written to the socket. The client then
+/// works on these responses while this thread makes the next ones. With a larger value the two
+/// mostly wait for each other; a smaller value costs more system calls.
+const RESPONSES_PER_WRITE: usize = 8;
 
 /// Answers the streams of one connection.
 pub type StreamHandler =
@@ -58,34 +66,61 @@ pub async fn serve(
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_send_buffer_size(UNSENT_BYTES_MAX)
         .handshake(Unvectored(stream));
-    let mut connection = timeout(limits.head_timeout, handshake).await??;
-    let (mut calls, mut check) = (JoinSet::new(), check_interval(limits));
-    let mut last_call = Instant::now();
+    let connection = timeout(limits.head_timeout, handshake).await??;
+    let mut calls = Calls { connection, handler, running: FuturesUnordered::new(), is_used: false };
+    let (mut check, mut last_call) = (check_interval(limits), Instant::now());
     loop {
         tokio::select! {
-            accepted = connection.accept() => {
-                let Some((request, mut respond)) = accepted.transpose()? else { return Ok(()) };
-                while calls.try_join_next().is_some() {}
-                if calls.len() < CALLS_MAX {
-                    calls.spawn(handler(request, respond));
-                } else {
-                    respond.send_reset(Reason::REFUSED_STREAM);
-                }
-            }
-            Ok(()) = stopping.changed() => connection.graceful_shutdown(),
+            biased;
+            Ok(()) = stopping.changed() => calls.connection.graceful_shutdown(),
             _ = check.tick() => {
-                if !calls.is_empty() {
+                if std::mem::take(&mut calls.is_used) || !calls.running.is_empty() {
                     last_call = Instant::now();
                 }
-                while calls.try_join_next().is_some() {}
                 let idle = last_call.elapsed();
                 if timer.overdue(limits) == Some(Overdue::Write) {
                     return Err("closed, because the client does not read".into());
                 } else if limits.idle_timeout + limits.head_timeout < idle {
                     return Err("closed, because it is idle".into());
                 } else if limits.idle_timeout < idle {
-                    connection.graceful_shutdown();
+                    calls.connection.graceful_shutdown();
                 }
+            }
+            closed = poll_fn(|cx| calls.poll(cx)) => return Ok(closed?),
+        }
+    }
+}
+
+/// A connection, and the calls that are in progress on it.
+struct Calls {
+    connection: Connection<Unvectored<TimedStream>, Bytes>,
+    handler: StreamHandler,
+    running: FuturesUnordered<BoxFuture<'static, ()>>,
+    /// Whether a call has ended since the last check for an idle connection.
+    is_used: bool,
+}
+
+impl Calls {
+    /// Alternates between the socket and the calls, until the connection is closed.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        loop {
+            // Besides accepting calls, this reads and writes the frames of all streams.
+            while let Poll::Ready(accepted) = self.connection.poll_accept(cx) {
+                let Some((request, mut respond)) = accepted.transpose()? else {
+                    return Poll::Ready(Ok(()));
+                };
+                if self.running.len() < CALLS_MAX {
+                    self.running.push((self.handler)(request, respond));
+                } else {
+                    respond.send_reset(Reason::REFUSED_STREAM);
+                }
+            }
+            for _ in 0..RESPONSES_PER_WRITE {
+                // If a call has left frames to be written, h2 has woken this task again.
+                let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
+                    return Poll::Pending;
+                };
+                self.is_used = true;
             }
         }
     }
