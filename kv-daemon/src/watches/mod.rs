@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use self::forgotten::Forgotten;
 use self::interests::Interests;
 use self::signal::Signal;
-use crate::node::{KvNode, Serving};
+use crate::node::KvNode;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
@@ -153,7 +153,7 @@ pub async fn run(node: Arc<KvNode>) {
         node.watches.forgotten.drop_old();
         let changed = node.watches.changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            seen = wake_for_changes(&node, serving, seen);
+            seen = wake_for_changes(&node, &serving.store, seen);
             node.watches.woken_up_to.store(seen.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
@@ -173,9 +173,9 @@ pub async fn run(node: Arc<KvNode>) {
 }
 
 /// Wakes the watches for all changes from `next` on. Returns the id to continue with.
-fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> EventId {
+fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> EventId {
     loop {
-        let (store, interests) = (&serving.store, node.watches.lock());
+        let interests = node.watches.lock();
         let wake = |key: &[u8]| interests.wake(key, next);
         let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
             let history = node.watches.forgotten.find(next.revision, node.started);
@@ -193,5 +193,62 @@ fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> Even
                 return next;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::FutureExt;
+    use raft_core::bootstrap::Identity;
+    use raft_core::state_machine::StateMachine;
+    use raft_core::types::{LogPosition, NodeId};
+
+    use super::*;
+    use crate::node::NodeTls;
+    use crate::quota::Quota;
+    use crate::sharding::ShardingState;
+    use kv_service::request::{Condition, Request};
+    use kv_service::store::command::Command;
+
+    /// The encoded command that removes the changes before revision 3 from the history.
+    const COMPACT_TO_3: Bytes = Bytes::from_static(&[4, 3]);
+
+    fn put(key: &'static str) -> Bytes {
+        let (value, condition) = (Bytes::new(), Condition::default());
+        Command::encode_request(&Request::Put { key: key.into(), value, condition }).unwrap()
+    }
+
+    #[test]
+    fn a_watch_gets_writes_that_were_compacted_before_it_was_woken() {
+        let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
+        let (sharding, tls) = (ShardingState::new(None, None, None, 1), NodeTls::default());
+        let node =
+            Arc::new(KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null));
+        let (mut store, listener) = (SharedStore::new(), Arc::clone(&node));
+        store.on_change(move |notice| listener.watches.store_changed(notice));
+        let start = EventId { revision: 2, number: 0 };
+        let open_watch = |key: &[u8]| {
+            let range = KeyRange::of_key(key);
+            (OpenWatch::new(Arc::clone(&node), range.clone()), Watch::from(range, start))
+        };
+        let ((open, mut watch), (idle, _)) = (open_watch(b"a"), open_watch(b"c"));
+
+        for command in [put("a"), put("b"), COMPACT_TO_3] {
+            store.apply(LogPosition::default(), &command);
+        }
+        assert_eq!(store.view().oldest_revision(), 3);
+
+        wake_for_changes(&node, &store, start);
+        assert!(open.changed().now_or_never().is_some());
+        assert!(idle.changed().now_or_never().is_none(), "a watch of another key is not woken");
+        let events = open.read(&mut watch, &store).unwrap();
+        assert_eq!(Vec::from_iter(events.iter().map(|it| it.id)), [start]);
+        assert_eq!(open.read(&mut watch, &store), Ok(Vec::new()));
+
+        // Let the clock advance, so that the next watch is opened after the compaction.
+        std::thread::sleep(Duration::from_millis(1));
+        let (late, mut watch) = open_watch(b"a");
+        assert_eq!(late.read(&mut watch, &store), Err(Compacted { oldest: 3 }));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kv_proto::encoding::Encoding;
 use kv_proto::status::Code;
-use kv_proto::{PutResponse, RangeRequest, WatchRequest};
+use kv_proto::{PutResponse, RangeRequest, RangeResponse, WatchRequest};
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
@@ -160,4 +160,37 @@ fn a_connection_without_calls_is_closed() {
     idle.read_to_end(&mut Vec::new()).expect("the node closes the connection");
     grpc.put("a", b"1");
     assert_eq!(grpc.next(&mut watch).events.len(), 1);
+}
+
+/// Regression: requests that were being received used to count against the memory for responses.
+#[test]
+fn half_sent_requests_leave_memory_for_the_responses_to_others() {
+    let node = OneNode::start_with("", |config| {
+        config.http.bodies_bytes_max = 1 << 20;
+        config.http.body_timeout = TIMEOUT;
+    });
+    let (hog, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
+    other.put("a", &vec![7; 500 << 10]);
+    // Each call announces 8 MiB and sends 200 KiB. Together they need more memory than there is.
+    let mut calls = [(); 8].map(|()| hog.open("KV/Range"));
+    for call in &mut calls {
+        call.send_bytes([&[0, 0, 128, 0, 0], &[0; 200 << 10][..]].concat().into(), false);
+    }
+    let answers = calls.iter_mut().map(|call| Box::pin(call.receive::<RangeResponse>()));
+    let (refused, ..) = hog.wait(futures_util::future::select_all(answers));
+    assert_eq!(refused.unwrap_err().code, Code::ResourceExhausted);
+
+    let get = message::<RangeRequest>(json!({ "key": "YQ==" }));
+    assert_eq!(other.call::<RangeResponse>("KV/Range", &get).unwrap().kvs.len(), 1);
+}
+
+/// Regression: a short response used to wait for ever for a client without room for it.
+#[test]
+fn a_call_ends_if_its_client_has_no_room_for_a_short_response() {
+    let node = OneNode::start_with("", |config| config.http.write_timeout = Duration::from_secs(1));
+    let window_of_zero = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    let get = Encoding::Grpc.encode(&message::<RangeRequest>(json!({ "key": "YQ==" })));
+    let _connection = flood(node.port(), &[window_of_zero, call(1, "KV/Range", &get)].concat());
+    let ended = r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"} 1"#;
+    wait_until("the call has ended", || node.get("/metrics").text().contains(ended));
 }

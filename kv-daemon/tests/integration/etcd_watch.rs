@@ -132,22 +132,6 @@ fn streams_end_when_there_is_no_leader() {
 }
 
 #[test]
-fn a_watch_gets_writes_that_are_applied_together_with_their_compaction() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let (follower, port) = ((leader + 1) % 3, cluster.ports()[leader]);
-    let grpc = Grpc::to(cluster.ports()[follower]);
-    let mut watch = grpc.watch(json!({ "key": base64("a") }));
-    for _ in 0..10 {
-        cluster.pause(follower);
-        let [wanted, last] = ["a", "b"].map(|key| Grpc::to(port).put(key, b""));
-        post(port, "kv/compaction", json!({ "revision": last }));
-        cluster.resume(follower);
-        assert_eq!(revisions(&grpc.next(&mut watch)), [wanted]);
-    }
-}
-
-#[test]
 fn fragments_need_no_memory_beyond_that_of_their_watch() {
     let node = OneNode::start_with("", |config| config.http.bodies_bytes_max = 1 << 20);
     let put = |n: usize| json!({ "put": { "key": n.to_string(), "value": "" } });

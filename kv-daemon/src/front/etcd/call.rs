@@ -17,7 +17,7 @@ use kv_proto::status::{Code, Status};
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The response of a unary call needs no memory reservation up to this size. So a lack of memory
 /// never keeps a client from learning that a plain write was applied.
-pub const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
+const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUED_BYTES: usize = 512;
 /// How long a stream sleeps before it tries again to reserve memory.

@@ -37,6 +37,9 @@ pub struct Connection {
     shared: Arc<Shared>,
     caller: Caller,
     allowance: Arc<Allowance>,
+    /// Separate limits for requests that are being received, so that half-sent requests cannot use
+    /// up the memory for the responses to other clients.
+    upload_allowance: Arc<Allowance>,
     /// Separate limits for `Authenticate`, the only method that needs no token.
     login_allowance: Arc<Allowance>,
 }
@@ -45,7 +48,16 @@ impl Connection {
     pub fn new(shared: Arc<Shared>, caller: Caller) -> Connection {
         let allowance = Allowance::new(&shared.call_budget, &shared.response_budget);
         let login_allowance = Allowance::new(&shared.login_budget, &shared.login_budget);
-        Connection { shared, caller, allowance, login_allowance }
+        let upload_allowance = Allowance::new(&shared.call_budget, &shared.body_budget);
+        Connection { shared, caller, allowance, upload_allowance, login_allowance }
+    }
+
+    /// An empty reservation for the bytes of the requests of a call.
+    pub fn request_memory(&self, method: &Method) -> Reservation {
+        match method.role {
+            Some(_) => self.upload_allowance.empty_reservation(),
+            None => self.login_allowance.empty_reservation(),
+        }
     }
 }
 

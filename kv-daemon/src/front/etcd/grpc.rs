@@ -14,7 +14,7 @@ use tokio::time::{timeout, timeout_at};
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::call::{Call, FREE_RESPONSE_BYTES_MAX, Transport};
+use super::call::{Call, Transport};
 use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
@@ -57,7 +57,7 @@ async fn serve(
         let method = Method::of_grpc(head.uri.path())?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
-        let memory = context.reserve(CALL_BYTES)?;
+        let _call_memory = context.reserve(CALL_BYTES)?;
         // Some clients send their first request only after the headers of the response.
         if method.is_stream {
             context.check()?;
@@ -68,7 +68,7 @@ async fn serve(
             requests,
             buffer: BytesMut::new(),
             begun: None,
-            memory,
+            request_memory: connection.request_memory(method),
             responses: &mut responses,
         };
         Call { context: Arc::clone(&context), transport: &mut stream }.serve().await
@@ -84,7 +84,8 @@ struct GrpcStream<'a> {
     buffer: BytesMut,
     /// When the call began to wait for the rest of the next request.
     begun: Option<Instant>,
-    memory: Reservation,
+    /// Covers `buffer`, or the request that was last taken from it.
+    request_memory: Reservation,
     responses: &'a mut Responses,
 }
 
@@ -95,6 +96,8 @@ impl GrpcStream<'_> {
             Some(piece) => piece,
             // A stream may pause between two requests for any time.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
+                // Releasing memory cannot fail.
+                let _ = self.request_memory.resize(0);
                 self.requests.data().await
             }
             None => {
@@ -108,7 +111,7 @@ impl GrpcStream<'_> {
             }
         };
         let Some(piece) = piece.transpose().map_err(|_| canceled())? else { return Ok(false) };
-        if !self.memory.resize(CALL_BYTES + self.buffer.len() + piece.len()) {
+        if !self.request_memory.resize(self.buffer.len() + piece.len()) {
             return Err(self.context.no_memory());
         }
         self.buffer.extend_from_slice(&piece);
@@ -143,14 +146,12 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
-        // A short unary response goes straight into h2's send buffer, without waiting for flow
-        // control.
-        if !self.context.method.is_stream && response.len() <= FREE_RESPONSE_BYTES_MAX {
-            let sent = self
-                .responses
-                .body()
-                .and_then(|it| it.send_data(response, false).map_err(|_| canceled()));
-            return Box::pin(ready(sent));
+        // The common case needs no future of its own: a response for which the client has room.
+        if let Ok(body) = self.responses.body() {
+            body.reserve_capacity(response.len());
+            if response.len() <= body.capacity() {
+                return Box::pin(ready(body.send_data(response, false).map_err(|_| canceled())));
+            }
         }
         self.responses.send(response, self.context.shared.limits.write_timeout).boxed()
     }

@@ -40,30 +40,35 @@ async fn query(
     level: ReadLevel,
 ) -> Result<RangeResponse, Status> {
     let query = convert::query(&request)?;
-    let store = context.view(level).await?;
+    // Only wait until the store is fresh enough. A view would keep overwritten values in memory
+    // while this call waits for its turn, so the view is taken after that.
+    context.view(level).await?;
     context.allow_range(&query.range)?;
-    if let Some(ownership) = store.ownership()
-        && routing_key(&query.range).is_some_and(|key| !ownership.serves(key))
-    {
+    let (store, in_background) = (context.serving()?.store.clone(), Arc::clone(&context));
+    let read = async move {
+        let store = store.view();
+        let is_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
+        if routing_key(&query.range).is_some_and(is_elsewhere) {
+            return None;
+        }
+        let header = in_background.header_at(store.revision());
+        let listed = store.query(&query, RESPONSE_BYTES_MAX);
+        Some(listed.map(|listed| convert::range_response(header, listed)))
+    };
+    match context.in_background(read).await {
+        Some(Ok(response)) => Ok(response),
+        Some(Err(Refusal::ResultsTooLarge)) => Err(Status::new(
+            Code::ResourceExhausted,
+            "the range has more than 256 MiB; read it in parts, with a limit",
+        )),
+        Some(Err(refusal)) => Err(of_reason(refusal.into())),
         // Another cluster owns these keys. Use a transaction, because transactions are forwarded to
         // the owner.
-        return match execute(context, Op::RequestRange(request)).await? {
+        None => match execute(context, Op::RequestRange(request)).await? {
             (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
             _ => Err(internal()),
-        };
+        },
     }
-    let header = context.header_at(store.revision());
-    let read = async move {
-        match store.query(&query, RESPONSE_BYTES_MAX) {
-            Ok(listed) => Ok(convert::range_response(header, listed)),
-            Err(Refusal::ResultsTooLarge) => Err(Status::new(
-                Code::ResourceExhausted,
-                "the range has more than 256 MiB; read it in parts, with a limit",
-            )),
-            Err(refusal) => Err(of_reason(refusal.into())),
-        }
-    };
-    context.in_background(read).await
 }
 
 pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutResponse, Status> {
@@ -113,10 +118,15 @@ pub async fn compact(
     if revision <= oldest && oldest != 0 {
         return Err(Status::COMPACTED);
     }
+    let oldest_before = oldest;
     while oldest < revision {
-        oldest = match context.ask(Request::Compact { revision }).await? {
-            Answer::Compacted { oldest: now } if oldest < now => now,
-            _ => return Err(internal()),
+        oldest = match context.ask(Request::Compact { revision }).await {
+            Ok(Answer::Compacted { oldest: now }) if oldest < now => now,
+            Ok(_) => return Err(internal()),
+            // A long history is compacted in steps. After the first step, the error must not be one
+            // that means "not applied".
+            Err(_) if oldest_before < oldest => return Err(Status::TIMED_OUT),
+            Err(status) => return Err(status),
         };
     }
     Ok(CompactionResponse { header: context.header() })

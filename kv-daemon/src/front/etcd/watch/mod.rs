@@ -44,7 +44,12 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
     loop {
         tokio::select! {
             request = next_request(&mut stream.call) => stream.handle(request?).await?,
-            Some(id) = stream.woken.next() => drop(stream.advance(id, u64::MAX).await?),
+            Some(id) = stream.woken.next() => {
+                // A watch that is behind is ready again at once. Let other calls run first.
+                if stream.advance(id, u64::MAX).await? {
+                    tokio::task::yield_now().await;
+                }
+            }
             _ = check.tick() => stream.notify_of_progress().await?,
         }
         // Yield now and then, because requests and events may keep this loop busy for a long time.
@@ -137,13 +142,15 @@ impl WatchStream<'_> {
         self.call.send(WatchResponse { header, watch_id, canceled: true, ..why }).await
     }
 
-    /// Sends the next events of a watch, but none after the revision `last`. Returns whether more
-    /// events up to `last` may remain.
+    /// Sends the next events of a watch, but none after the revision `last`. Returns whether the
+    /// store may have more events up to `last`.
     async fn advance(&mut self, id: i64, last: u64) -> Result<bool, Status> {
         self.call.context.check()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
         match watcher.send_next(&mut self.call, last).await? {
-            Position::Before(next) => Ok(next <= last),
+            Position::Before(next) => {
+                Ok(next <= last.min(self.call.context.shared.node.revision()))
+            }
             Position::Ended(why) => self.cancel(id, why).await.map(|()| false),
         }
     }

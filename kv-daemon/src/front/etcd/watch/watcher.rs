@@ -43,9 +43,7 @@ pub struct Watcher {
     pub start: u64,
     pub wants_progress: bool,
     pub last_response: Instant,
-    wants_puts: bool,
-    wants_deletes: bool,
-    wants_previous: bool,
+    wanted: WantedEvents,
     wants_fragments: bool,
     watch: Watch,
     open: Arc<OpenWatch>,
@@ -54,6 +52,14 @@ pub struct Watcher {
     /// Ends the stream that [`Watcher::open`] has returned.
     stop_waking: AbortHandle,
     _memory: Reservation,
+}
+
+/// The events that the client has asked for, and whether they include the previous record.
+#[derive(Clone, Copy)]
+struct WantedEvents {
+    puts: bool,
+    deletes: bool,
+    with_previous: bool,
 }
 
 pub enum Position {
@@ -103,9 +109,11 @@ impl Watcher {
             start,
             wants_progress: request.progress_notify,
             last_response: Instant::now(),
-            wants_puts: request.filters().all(|it| it != FilterType::Noput),
-            wants_deletes: request.filters().all(|it| it != FilterType::Nodelete),
-            wants_previous: request.prev_kv,
+            wanted: WantedEvents {
+                puts: request.filters().all(|it| it != FilterType::Noput),
+                deletes: request.filters().all(|it| it != FilterType::Nodelete),
+                with_previous: request.prev_kv,
+            },
             wants_fragments: request.fragment,
             watch: Watch::from(range, EventId { revision: start, number: 0 }),
             open,
@@ -134,7 +142,7 @@ impl Watcher {
                 Err(_) => Ok(self.rewind(self.watch.next().revision)),
             };
         }
-        let events = match self.read(&call.context.serving()?.store, last) {
+        let events = match self.read(&call.context, &call.context.serving()?.store, last).await {
             Ok(events) => events,
             Err(Compacted { oldest }) => {
                 let compact_revision = oldest as i64;
@@ -175,16 +183,30 @@ impl Watcher {
     }
 
     /// Reads the events for one response. They are whole revisions, up to `last`.
-    fn read(&mut self, store: &SharedStore, last: u64) -> Result<Vec<Event>, Compacted> {
+    async fn read(
+        &mut self,
+        context: &Context,
+        store: &SharedStore,
+        last: u64,
+    ) -> Result<Vec<Event>, Compacted> {
         let mut events = self.open.read(&mut self.watch, store)?;
         // The read may have stopped inside a revision. If that is the revision of the first event,
-        // read the rest of the revision.
-        while events.first().is_some_and(|first| first.id.revision == self.watch.next().revision) {
-            events.extend(self.open.read(&mut self.watch, store)?);
-        }
-        events.retain(|it| if it.record.is_some() { self.wants_puts } else { self.wants_deletes });
-        if !self.wants_previous {
-            events.iter_mut().for_each(|event| event.previous = None);
+        // read the rest of the revision. It can have 100,000 events, which is slow work.
+        let (revision, wanted) = (self.watch.next().revision, self.wanted);
+        let is_incomplete = events.first().is_some_and(|first| first.id.revision == revision);
+        wanted.filter(&mut events);
+        if is_incomplete {
+            let (open, store, mut watch) =
+                (Arc::clone(&self.open), store.clone(), self.watch.clone());
+            let read_rest = async move {
+                while watch.next().revision == revision {
+                    let mut more = open.read(&mut watch, &store)?;
+                    wanted.filter(&mut more);
+                    events.append(&mut more);
+                }
+                Ok((events, watch))
+            };
+            (events, self.watch) = context.in_background(read_rest).await?;
         }
         let last = last.min(self.watch.next().revision - 1);
         let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
@@ -199,6 +221,15 @@ impl Watcher {
     fn rewind(&mut self, revision: u64) -> Position {
         self.open.rewind(&mut self.watch, revision);
         Position::Before(revision)
+    }
+}
+
+impl WantedEvents {
+    fn filter(self, events: &mut Vec<Event>) {
+        events.retain(|it| if it.record.is_some() { self.puts } else { self.deletes });
+        if !self.with_previous {
+            events.iter_mut().for_each(|event| event.previous = None);
+        }
     }
 }
 
@@ -225,7 +256,9 @@ fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
 /// The memory needed to send `events` in fragments. Two fragments exist at a time: one is encoded
 /// while the previous one is still being sent.
 fn memory_for_fragments(events: &[Event]) -> usize {
-    events.len() * EVENT_BYTES + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
+    // Each event has a copy of its key, but shares its values with the store.
+    let waiting: usize = events.iter().map(|event| EVENT_BYTES + event.key.len()).sum();
+    waiting + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
 }
 
 fn size(event: &Event) -> usize {
@@ -243,4 +276,17 @@ fn translate(Event { id, key, record, previous }: Event) -> kv_proto::Event {
         ),
     };
     kv_proto::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: only a fixed size per event used to be counted.
+    #[test]
+    fn the_memory_for_fragments_includes_the_keys() {
+        let (id, key) = (EventId::default(), Bytes::from(vec![7; 4096]));
+        let events = vec![Event { id, key, record: None, previous: None }; 10_000];
+        assert!(10_000 * 4096 < memory_for_fragments(&events));
+    }
 }
