@@ -10,6 +10,8 @@ use std::ffi::OsString;
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
     let mut is_key_command = false;
+    // Where the argument of `-v` is in `translated`. The key has to come before it.
+    let mut value_at = None;
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match argument.to_str() {
@@ -24,8 +26,13 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
                 is_key_command = true;
                 translated.push(argument);
             }
-            Some("-k" | "--key" | "-v" | "--value") if is_key_command => {
-                translated.extend(arguments.next())
+            Some("-k" | "--key") if is_key_command => {
+                let at = value_at.unwrap_or(translated.len());
+                translated.splice(at..at, arguments.next());
+            }
+            Some("-v" | "--value") if is_key_command => {
+                value_at = Some(translated.len());
+                translated.extend(arguments.next());
             }
             Some("--timeout") => {
                 translated.push(argument);
@@ -50,6 +57,7 @@ mod tests {
     fn command_lines_are_translated() {
         for (line, expected) in [
             ("put -p 3001 -k foo -v bar", "put -p 3001 foo bar"),
+            ("put -v bar -p 3001 -k foo", "put foo bar -p 3001"),
             ("get --key foo", "get foo"),
             ("join-cluster -p 3002", "serve -p 3002"),
             ("--timeout 10 get a", "--timeout 10s get a"),

@@ -32,13 +32,16 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     {
         return Err(CliError::usage("--every needs a directory"));
     }
+    if args.every.is_none() && existing.as_ref().is_some_and(|it| it.is_dir()) {
+        return Err(CliError::usage("that is a directory: name a file, or add --every"));
+    }
     let clusters = clusters(session).await;
     // Write directly to a device or a pipe, instead of renaming a temporary file over it.
     let is_special = existing.is_some_and(|it| !it.is_file() && !it.is_dir());
     if 1 < clusters.len() && (is_special || file.as_os_str() == "-") {
         let count = clusters.len();
         return Err(CliError::usage(format!(
-            "there are {count} clusters, and each gets a backup of its own: name a file or a directory"
+            "there are {count} clusters, and each gets a backup of its own: name a file"
         )));
     }
     if file.as_os_str() == "-" {
@@ -97,7 +100,7 @@ async fn write_into(
     let info = write(session, cluster, &unfinished).await?;
     // The timestamp is zero-padded, so that sorting by name sorts by time.
     let path = dir.join(format!("{:010}-{}.backup", info.created, info.revision));
-    fs::rename(&unfinished, &path).map_err(|error| CliError::file(&path, error))?;
+    rename_durably(&unfinished, &path).map_err(|error| CliError::file(&path, error))?;
     print(session, &path, &info)?;
     remove_old(dir, keep)
 }
@@ -124,7 +127,7 @@ async fn write(session: &Session, cluster: &Cluster, path: &Path) -> Result<Back
         session.show_progress("");
         file.sync_all().map_err(failed)?;
         let info = check(&unfinished)?;
-        fs::rename(&unfinished, path).map_err(failed)?;
+        rename_durably(&unfinished, path).map_err(failed)?;
         Ok(info)
     };
     let received: Result<BackupInfo, CliError> = received.await;
@@ -132,6 +135,13 @@ async fn write(session: &Session, cluster: &Cluster, path: &Path) -> Result<Back
         let _ = fs::remove_file(&unfinished);
     }
     received
+}
+
+/// Renames a file and syncs its directory, so that the new name survives a power loss.
+fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::rename(from, to)?;
+    let dir = to.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn check(path: &Path) -> Result<BackupInfo, CliError> {

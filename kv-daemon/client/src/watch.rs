@@ -82,6 +82,7 @@ impl Client {
                 options: options.clone(),
                 servers,
                 resume_after: options.from.map(|first| id_before(first).to_string()),
+                has_received: false,
                 events: sender.clone(),
             };
             tasks.spawn(cluster.run());
@@ -110,6 +111,8 @@ struct ClusterWatch {
     /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
     /// event, the position just before the start of the watch.
     resume_after: Option<String>,
+    /// Whether the current connection has delivered a message, even if only a progress report.
+    has_received: bool,
     events: mpsc::Sender<Result<Event, Error>>,
 }
 
@@ -130,10 +133,8 @@ impl ClusterWatch {
         loop {
             let index = self.servers.index(attempt);
             let server = self.servers.list()[index].clone();
-            let before = self.resume_after.clone();
             let ended = self.follow(&server).await;
-            if before != self.resume_after {
-                // The server has sent something.
+            if std::mem::take(&mut self.has_received) {
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
             }
@@ -192,6 +193,7 @@ impl ClusterWatch {
                 Ok(Err(why)) => return Ended::Retry(why),
                 Err(_) => return Ended::Retry("nothing was received for too long".to_owned()),
             };
+            self.has_received = true;
             match &*message.kind {
                 "put" | "delete" => {
                     let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {

@@ -90,6 +90,8 @@ fn a_change_of_a_member_that_is_refused_changes_nothing() {
     let change = br#"{"address":"127.0.0.1:1","voter":false}"#;
     let refused = node.ask("PATCH", "/cluster/nodes/node1", &[], change);
     assert_eq!(refused.problem(), "voter", "{}", refused.text());
+    let members = node.get("/cluster/nodes");
+    assert!(members.text().contains("node1") && !members.text().contains("127.0.0.1:1\""));
 }
 
 #[test]

@@ -320,6 +320,9 @@ fn the_format_of_the_answer_can_be_chosen() {
         json!({"key": "a", "value": "x", "revision": 2, "create_revision": 2, "version": 1})
     );
     assert!(json.text().starts_with("{\n  \"key\": \"a\",\n"));
+    for (target, status) in [("/kv/b?ttl=1h", 204), ("/kv/b?prev", 200)] {
+        assert_eq!(node.ask("PUT", target, &["prefer: return=minimal"], b"x").status, status);
+    }
     // `curl -d` sends the content type of a form. The value is stored unchanged.
     let form = ["content-type: application/x-www-form-urlencoded"];
     node.ask("PUT", "/kv/form", &form, b"a=1&b=%20");

@@ -43,8 +43,6 @@ fn random_schedules_keep_all_invariants_and_end_with_equal_states() {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
     };
     let (from, seeds) = (number("FROM", 0), number("SEEDS", SEEDS));
-    let default_hook = panic::take_hook();
-    panic::set_hook(Box::new(|_| {}));
     let mut coverages = Vec::new();
     let mut failure = None;
     for seed in from..from + seeds {
@@ -59,7 +57,6 @@ fn random_schedules_keep_all_invariants_and_end_with_equal_states() {
             }
         }
     }
-    panic::set_hook(default_hook);
     assert!(failure.is_none(), "{}", failure.unwrap_or_default());
     if seeds < SEEDS {
         return;

@@ -46,7 +46,11 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
         let workload = workload_of(session, &args, &targets, Schedule::count(args.keys), 0.0);
         let filled = run(session, workload, FILL_CLIENTS.max(clients)).await?;
         require_success(&filled.results)?;
-        session.note(format!("wrote {} keys in {}", args.keys, short_duration(filled.took)));
+        let (written, took) = (filled.results.writes.count(), short_duration(filled.took));
+        session.note(match filled.results.failures() {
+            0 => format!("wrote {written} keys in {took}"),
+            failed => format!("wrote {written} keys in {took}; {failed} writes failed"),
+        });
     }
     let length = Duration::from_secs_f64(args.seconds);
     let schedule = match args.rate {

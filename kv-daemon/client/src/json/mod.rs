@@ -39,8 +39,8 @@ pub struct PageJson<'a> {
     pub cluster: Option<&'a MemberId>,
 }
 
-/// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `previous`. A
-/// delete has only `key`, `revision` and `previous`.
+/// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, `lease` and
+/// `previous`. A delete has only `key`, `revision` and `previous`.
 #[derive(Clone, Copy, Debug)]
 pub struct EventJson<'a> {
     /// The change.
@@ -198,7 +198,10 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     }
     let id = id.parse().ok()?;
     let Received { previous } = serde_json::from_str(json).ok()?;
-    let previous = previous.map(ReceivedItem::into_record);
+    let previous = match previous {
+        Some(item) => Some(item.into_record()?),
+        None => None,
+    };
     if kind == "put" {
         let (key, record) = serde_json::from_str::<ReceivedItem>(json).ok()?.decode()?;
         return Some(Event { id, key, record: Some(record), previous });
@@ -221,21 +224,22 @@ pub(crate) struct ReceivedPage {
 }
 
 impl ReceivedItem {
-    /// The key and the record, or `None` if the key is missing. A missing value becomes empty.
+    /// The key and the record, or `None` if the key is missing or a field is not valid base64.
     pub fn decode(self) -> Option<(Bytes, Record)> {
         let key = decode_bytes(self.key.as_deref(), self.key_b64.as_deref());
-        Some((key?, self.into_record()))
+        Some((key?, self.into_record()?))
     }
 
-    pub fn into_record(self) -> Record {
-        let value = decode_bytes(self.value.as_deref(), self.value_b64.as_deref());
-        Record {
-            value: value.unwrap_or_default(),
+    /// The record, or `None` if the value is not valid base64. A missing value becomes empty.
+    pub fn into_record(self) -> Option<Record> {
+        let base64 = self.value_b64.as_deref().unwrap_or_default();
+        Some(Record {
+            value: decode_bytes(self.value.as_deref(), Some(base64))?,
             create_revision: self.create_revision,
             mod_revision: self.revision,
             version: self.version,
             lease: self.lease,
-        }
+        })
     }
 }
 
@@ -314,5 +318,7 @@ mod tests {
         assert_eq!(decode_cursor(page.next.unwrap().as_bytes()).unwrap(), "z");
         let without_key = r#"{"revision":7,"create_revision":1,"version":3}"#;
         assert!(serde_json::from_str::<ReceivedItem>(without_key).unwrap().decode().is_none());
+        let bad_value = without_key.replacen('{', r#"{"key":"a","value_b64":"?","#, 1);
+        assert!(serde_json::from_str::<ReceivedItem>(&bad_value).unwrap().decode().is_none());
     }
 }

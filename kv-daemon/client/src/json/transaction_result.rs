@@ -118,7 +118,10 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
             Received::Put { created, version } => OperationResult::Put { created, version },
             Received::Delete { deleted } => OperationResult::Deleted { deleted },
             Received::Expire { found } => OperationResult::Expires { found },
-            Received::Get(item) => OperationResult::Got(item.map(ReceivedItem::into_record)),
+            Received::Get(item) => {
+                let record = item.map(|it| it.into_record().ok_or("a value is not valid base64"));
+                OperationResult::Got(record.transpose()?)
+            }
             Received::List(ReceivedPage { items, next, count, revision, .. }) => {
                 let items: Option<Vec<_>> = items.into_iter().map(ReceivedItem::decode).collect();
                 let items = items.ok_or("an item without a key")?;

@@ -131,11 +131,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     };
     match answer {
         Answer::Put { revision, created, version } => {
-            let mut response = if !context.has_only_common_headers && wants_minimal(context.headers)
-            {
-                let mut response = reply::empty(StatusCode::NO_CONTENT);
-                let applied = HeaderValue::from_static("return=minimal");
-                response.headers_mut().insert(&PREFERENCE_APPLIED, applied);
+            let mut response = if let Some(response) = minimal_response(&context) {
                 response
             } else {
                 let status = if created { StatusCode::CREATED } else { StatusCode::OK };
@@ -165,9 +161,8 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused
     }
     match context.node.ask(request, context.deadline, context.origin()?).await? {
         Answer::Deleted { deleted, revision } => {
-            let mut response = if !context.has_only_common_headers && wants_minimal(context.headers)
-            {
-                reply::empty(StatusCode::NO_CONTENT)
+            let mut response = if let Some(response) = minimal_response(&context) {
+                response
             } else {
                 let body = json!({ "deleted": deleted, "revision": revision });
                 reply::json(StatusCode::OK, &body, context.pretty)
@@ -254,7 +249,9 @@ async fn write_by_transaction(
     };
     body.insert("revision".to_owned(), json!(revision));
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = reply::json(status, &body, context.pretty);
+    // A client that asks for the previous record needs the body, whatever it prefers.
+    let minimal = minimal_response(&context).filter(|_| !with_previous);
+    let mut response = minimal.unwrap_or_else(|| reply::json(status, &body, context.pretty));
     if matches!(request, Request::Put { .. }) {
         response.headers_mut().insert(ETAG, condition::etag(revision));
     }
@@ -314,6 +311,16 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
         let millis = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
         headers.insert(&LAST_CONTACT, HeaderValue::from(millis));
     }
+}
+
+/// The response without a body to a successful write, if the client prefers that.
+fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
+    if context.has_only_common_headers || !wants_minimal(context.headers) {
+        return None;
+    }
+    let mut response = reply::empty(StatusCode::NO_CONTENT);
+    response.headers_mut().insert(&PREFERENCE_APPLIED, HeaderValue::from_static("return=minimal"));
+    Some(response)
 }
 
 /// Whether the request has `Prefer: return=minimal` (RFC 7240). Other preferences are ignored, as

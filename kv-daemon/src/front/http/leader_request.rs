@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use warp::http::header::AUTHORIZATION;
+use warp::http::header::{AUTHORIZATION, RETRY_AFTER};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::reply::{self, Problem, Response};
@@ -98,7 +98,12 @@ fn response(NodeAnswer { status, body }: NodeAnswer) -> Response {
         return reply::empty(status);
     }
     let content_type = if status.is_success() { &reply::JSON } else { &reply::PROBLEM };
-    reply::with_type(status, content_type, body)
+    let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+    let mut response = reply::with_type(status, content_type, body);
+    if let Some(ms) = problem["retry_after_ms"].as_u64() {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(ms.div_ceil(1000)));
+    }
+    response
 }
 
 /// The error for losing the leader during a membership change. [`Reason::LeaderLost`] does not fit,
@@ -137,5 +142,12 @@ mod tests {
             let response = response(NodeAnswer { status, body: Bytes::from_static(b"{}") });
             assert_eq!(response.headers()[CONTENT_TYPE], content_type);
         }
+    }
+
+    #[test]
+    fn a_problem_of_the_leader_keeps_its_retry_after() {
+        let body = Bytes::from_static(br#"{"retry_after_ms":1500}"#);
+        let response = response(NodeAnswer { status: StatusCode::SERVICE_UNAVAILABLE, body });
+        assert_eq!(response.headers()[RETRY_AFTER], "2");
     }
 }
