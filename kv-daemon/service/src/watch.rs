@@ -13,8 +13,8 @@ use crate::store::{Compacted, Store};
 /// How many changes one `Watch::read` looks at. This takes about 20 us, during which writes wait.
 const VISITED_MAX: usize = 1000;
 
-/// The maximum total size of the new values that one read returns, unless a single value is larger.
-/// The previous values of the keys do not count.
+/// The maximum total size of the keys and new values that one read returns, unless a single event is
+/// larger. The previous values of the keys do not count.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// The position of a client in the changes of a range of keys.

@@ -1,5 +1,5 @@
-//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call, and all of them run in
-//! the task of the connection. warp is not used here, because its responses cannot end with
+//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call, which the task of the
+//! connection polls. warp is not used here, because its responses cannot end with
 //! trailers, which gRPC needs.
 
 use std::future::poll_fn;

@@ -189,7 +189,7 @@ impl Store {
             }
             if range.contains(change.key.as_bytes()) {
                 let event = change.to_event(*id);
-                bytes += event.record.as_ref().map_or(0, |record| record.value.len());
+                bytes += event.key.len() + event.record.as_ref().map_or(0, |it| it.value.len());
                 if bytes_max < bytes && !events.is_empty() {
                     return Ok((events, *id));
                 }

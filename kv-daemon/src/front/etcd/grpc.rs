@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
+use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderMap, Request, Response, StatusCode};
@@ -21,6 +22,7 @@ use super::methods::Method;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyFault, time_allowed};
 use crate::connection::http2::ConnectionHandler;
+use crate::connection::workers::spawn_on;
 use crate::front::shared::Shared;
 use kv_client::grpc::{GRPC, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
@@ -33,12 +35,23 @@ const CALL_BYTES: usize = 8 << 10;
 pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
     Arc::new(move |caller| {
         let connection = Arc::new(Connection::new(Arc::clone(&shared), caller));
-        Box::new(move |request, respond| serve(Arc::clone(&connection), request, respond).boxed())
+        Box::new(move |request, respond| {
+            let method = Method::of_grpc(request.uri().path());
+            let is_stream = method.as_ref().is_ok_and(|it| it.is_stream);
+            let call = serve(Arc::clone(&connection), method, request, respond);
+            if !is_stream {
+                return call.boxed();
+            }
+            // A stream can stay busy for a long time. In a task of its own, it does not use up the
+            // turns that tokio gives to the task of the connection.
+            async move { spawn_on(&Handle::current(), call).await }.boxed()
+        })
     })
 }
 
 async fn serve(
     connection: Arc<Connection>,
+    method: Result<&'static Method, Status>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) {
@@ -54,7 +67,7 @@ async fn serve(
     }
     let mut responses = Responses { respond, body: None };
     let served = async {
-        let method = Method::of_grpc(head.uri.path())?;
+        let method = method?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
         let _call_memory = context.reserve(CALL_BYTES)?;

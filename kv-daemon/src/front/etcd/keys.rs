@@ -43,19 +43,21 @@ async fn query(
     // Only wait until the store is fresh enough. A view would keep overwritten values in memory
     // while this call waits for its turn, so the view is taken after that.
     context.view(level).await?;
-    context.allow_range(&query.range)?;
-    let (store, in_background) = (context.serving()?.store.clone(), Arc::clone(&context));
+    let (store, call) = (context.serving()?.store.clone(), Arc::clone(&context));
     let read = async move {
         let store = store.view();
+        // These checks follow the view, because tokens and the shard map may change during the wait.
+        call.check()?;
+        call.allow_range(&query.range)?;
         let is_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
         if routing_key(&query.range).is_some_and(is_elsewhere) {
-            return None;
+            return Ok::<_, Status>(None);
         }
-        let header = in_background.header_at(store.revision());
+        let header = call.header_at(store.revision());
         let listed = store.query(&query, RESPONSE_BYTES_MAX);
-        Some(listed.map(|listed| convert::range_response(header, listed)))
+        Ok(Some(listed.map(|listed| convert::range_response(header, listed))))
     };
-    match context.in_background(read).await {
+    match context.in_background(read).await? {
         Some(Ok(response)) => Ok(response),
         Some(Err(Refusal::ResultsTooLarge)) => Err(Status::new(
             Code::ResourceExhausted,

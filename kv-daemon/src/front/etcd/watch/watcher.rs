@@ -190,15 +190,17 @@ impl Watcher {
         last: u64,
     ) -> Result<Vec<Event>, Compacted> {
         let mut events = self.open.read(&mut self.watch, store)?;
-        // The read may have stopped inside a revision. If that is the revision of the first event,
-        // read the rest of the revision. It can have 100,000 events, which is slow work.
         let (revision, wanted) = (self.watch.next().revision, self.wanted);
-        let is_incomplete = events.first().is_some_and(|first| first.id.revision == revision);
-        wanted.filter(&mut events);
-        if is_incomplete {
+        if events.first().is_some_and(|first| first.id.revision == revision) {
+            // The read has stopped inside the revision of its first event. A revision can have
+            // 100,000 events, so it is read in the background. It is read from its beginning, so
+            // that no events are kept while this call waits for its turn.
+            drop(events);
+            self.rewind(revision);
             let (open, store, mut watch) =
                 (Arc::clone(&self.open), store.clone(), self.watch.clone());
-            let read_rest = async move {
+            let read_revision = async move {
+                let mut events = Vec::new();
                 while watch.next().revision == revision {
                     let mut more = open.read(&mut watch, &store)?;
                     wanted.filter(&mut more);
@@ -206,7 +208,9 @@ impl Watcher {
                 }
                 Ok((events, watch))
             };
-            (events, self.watch) = context.in_background(read_rest).await?;
+            (events, self.watch) = context.in_background(read_revision).await?;
+        } else {
+            wanted.filter(&mut events);
         }
         let last = last.min(self.watch.next().revision - 1);
         let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
