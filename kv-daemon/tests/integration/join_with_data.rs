@@ -2,8 +2,8 @@
 //!
 //! `JOIN_KEYS=1000000 cargo test -p kv-daemon --test integration join_with_data -- --nocapture`
 //! prints how long that takes, and the latency of writes before, during and after the join. With
-//! `JOIN_CORE=1` the new nodes run only on core 1, so that they take no CPU time from a leader that
-//! runs on another core.
+//! `JOIN_IDLE=1` the new nodes get only the processor time that nobody else wants, so that they take
+//! none from the leader, as if they had machines of their own.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::Cluster;
 use crate::support::http::{Connection, Request};
 use crate::support::kv::kv;
-use crate::support::{SetOnDrop, TIMEOUT, number_from_env};
+use crate::support::{SetOnDrop, TIMEOUT, number_from_env, wait_until};
 
 const VALUE_BYTES: usize = 256;
 /// The length of a key such as `bench/0000000000`.
@@ -30,8 +30,14 @@ fn two_nodes_join_one_with_data() {
     let keys = number_from_env("JOIN_KEYS", 2000);
     fill(cluster.ports()[0], keys);
 
+    // The keys have made a snapshot due. It must not slow down the writes that serve as a baseline.
+    wait_until("no snapshot is being written", || {
+        cluster.call(0, &Request::post("/cluster/snapshot?timeout=60s", b"")).status == 200
+    });
+
     let port = cluster.ports()[0];
-    let before = latencies_during(port, || thread::sleep(Duration::from_secs(2)));
+    let baseline = Duration::from_secs(if keys < 100_000 { 1 } else { 5 });
+    let before = latencies_during(port, || thread::sleep(baseline));
     let mut took = Duration::ZERO;
     let during = latencies_during(port, || {
         start_new_node(&mut cluster, 1);
@@ -40,7 +46,7 @@ fn two_nodes_join_one_with_data() {
         cluster.wait_voters(&[0, 1, 2]);
         took = begin.elapsed();
     });
-    let after = latencies_during(port, || thread::sleep(Duration::from_secs(2)));
+    let after = latencies_during(port, || thread::sleep(baseline));
 
     let megabytes = (keys * (KEY_BYTES + VALUE_BYTES)) as f64 / 1e6;
     let rate = megabytes / took.as_secs_f64();
@@ -60,10 +66,10 @@ fn two_nodes_join_one_with_data() {
 
 fn start_new_node(cluster: &mut Cluster, i: usize) {
     cluster.start_node(i);
-    if let Ok(core) = std::env::var("JOIN_CORE") {
+    if std::env::var_os("JOIN_IDLE").is_some() {
         let id = cluster.daemon(i).id().to_string();
-        let moved = Command::new("taskset").args(["-cp", &core, &id]).output();
-        assert!(moved.expect("taskset is installed").status.success(), "there is no core {core}");
+        let changed = Command::new("chrt").args(["--idle", "--all-tasks", "-p", "0", &id]).output();
+        assert!(changed.expect("chrt is installed").status.success());
     }
 }
 
