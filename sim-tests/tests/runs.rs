@@ -1,0 +1,95 @@
+//! Whole runs of the simulator: some fixed seeds pass, plans that failed in the past pass, and the
+//! same plan always gives the same run.
+
+#![cfg(feature = "kv")]
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use sim_tests::kv::Kv;
+use sim_tests::plan::{Plan, generate};
+use sim_tests::run;
+
+/// Runs up to 100 seeds: as many as fit into `SIM_SECONDS` (by default 8).
+#[test]
+fn fixed_seeds_pass() {
+    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok());
+    let time_max = Duration::from_secs(seconds.unwrap_or(8));
+    #[expect(clippy::disallowed_methods, reason = "limits the number of seeds, not what they do")]
+    let began = Instant::now();
+    for seed in 0..100 {
+        // Run at least five seeds, even on a slow machine.
+        if 5 <= seed && time_max <= began.elapsed() {
+            break;
+        }
+        let summary = run::run::<Kv>(generate(seed));
+        assert_eq!(summary.failure, None, "seed {seed}: cargo sim {seed} --trace");
+    }
+}
+
+/// Each file in `tests/plans` begins with a comment that explains its failure.
+#[test]
+fn plans_that_once_failed_pass() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/plans");
+    let mut files: Vec<_> =
+        fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    files.sort();
+    for file in files {
+        let text = fs::read_to_string(&file).unwrap();
+        let name = file.display();
+        assert!(
+            text.starts_with("# "),
+            "{name} must begin with a comment that explains the failure"
+        );
+        let plan: Plan = text.parse().unwrap_or_else(|why| panic!("{name}: {why}"));
+        let summary = run::run::<Kv>(plan);
+        assert_eq!(summary.failure, None, "{name} fails again");
+    }
+}
+
+#[test]
+fn a_seed_gives_the_same_summary_twice() {
+    for seed in 0..4 {
+        let first = run::run::<Kv>(generate(seed));
+        let second = run::run::<Kv>(generate(seed));
+        assert_eq!(first, second, "seed {seed}");
+    }
+}
+
+/// A plan that is written as text and read again gives the same run.
+#[test]
+fn a_plan_from_its_text_gives_the_same_run() {
+    let plan = generate(3);
+    let read = plan.to_string().parse().unwrap();
+    assert_eq!(run::run::<Kv>(plan).hash, run::run::<Kv>(read).hash);
+}
+
+#[test]
+fn another_process_gives_the_same_hash() {
+    for seed in [1, 6] {
+        let here = run::run::<Kv>(generate(seed));
+        let there = Command::new(env!("CARGO_BIN_EXE_sim")).arg(seed.to_string()).output().unwrap();
+        let output = String::from_utf8(there.stdout).unwrap();
+        let hash = format!("{:032x}", here.hash);
+        assert!(
+            output.lines().any(|line| line.contains(&hash)),
+            "seed {seed}: {hash} here, {output}"
+        );
+    }
+}
+
+#[test]
+fn recording_notes_changes_nothing() {
+    assert_eq!(run::run::<Kv>(generate(9)), run::run_with_notes::<Kv>(generate(9)));
+}
+
+#[test]
+fn printing_the_transcript_changes_nothing() {
+    let quiet = run::run::<Kv>(generate(6));
+    let there = Command::new(env!("CARGO_BIN_EXE_sim")).args(["6", "--trace"]).output().unwrap();
+    let output = String::from_utf8(there.stdout).unwrap();
+    assert!(1_000 < output.lines().count(), "the transcript is printed");
+    assert!(output.trim_end().ends_with(&format!("{:032x}", quiet.hash)), "{output}");
+}
