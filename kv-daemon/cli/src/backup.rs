@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kv_client::Client;
-use kv_service::backup::{BackupInfo, verify};
+use kv_service::backup::{BackupInfo, VerifiedBackup, verify};
 use serde_json::json;
 
 use crate::args::{BackupArgs, BackupCommand, Format};
@@ -97,16 +97,20 @@ async fn write_into(
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
     // The name includes the process id, because another process may use the same directory.
     let unfinished = dir.join(format!("new-{}", std::process::id()));
-    let info = write(session, cluster, &unfinished).await?;
+    let backup = write(session, cluster, &unfinished).await?;
     // The timestamp is zero-padded, so that sorting by name sorts by time.
-    let path = dir.join(format!("{:010}-{}.backup", info.created, info.revision));
+    let path = dir.join(format!("{:010}-{}.backup", backup.info.created, backup.info.revision));
     rename_durably(&unfinished, &path).map_err(|error| CliError::file(&path, error))?;
-    print(session, &path, &info)?;
+    print(session, &path, &backup)?;
     remove_old(dir, keep)
 }
 
 /// Writes a backup to a temporary file, verifies it, and then renames it to `path`.
-async fn write(session: &Session, cluster: &Cluster, path: &Path) -> Result<BackupInfo, CliError> {
+async fn write(
+    session: &Session,
+    cluster: &Cluster,
+    path: &Path,
+) -> Result<VerifiedBackup, CliError> {
     let mut name = path.file_name().ok_or_else(|| CliError::usage("name a file"))?.to_owned();
     name.push(format!(".{}.part", std::process::id()));
     let unfinished = path.with_file_name(name);
@@ -126,11 +130,11 @@ async fn write(session: &Session, cluster: &Cluster, path: &Path) -> Result<Back
         }
         session.show_progress("");
         file.sync_all().map_err(failed)?;
-        let info = check(&unfinished)?;
+        let verified = check(&unfinished)?;
         rename_durably(&unfinished, path).map_err(failed)?;
-        Ok(info)
+        Ok(verified)
     };
-    let received: Result<BackupInfo, CliError> = received.await;
+    let received: Result<VerifiedBackup, CliError> = received.await;
     if received.is_err() {
         let _ = fs::remove_file(&unfinished);
     }
@@ -144,7 +148,7 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn check(path: &Path) -> Result<BackupInfo, CliError> {
+fn check(path: &Path) -> Result<VerifiedBackup, CliError> {
     let file = File::open(path).map_err(|error| CliError::file(path, error))?;
     verify(BufReader::new(file)).map_err(|error| CliError::file(path, error))
 }
@@ -172,13 +176,18 @@ fn is_periodic_backup(path: &Path) -> bool {
     })
 }
 
-fn print(session: &Session, path: &Path, info: &BackupInfo) -> Result<(), CliError> {
+fn print(session: &Session, path: &Path, backup: &VerifiedBackup) -> Result<(), CliError> {
+    let (info, digest) = (&backup.info, format!("{:016x}", backup.digest));
     match session.format {
-        Format::Json => output::print_json(&json!({ "file": path, "backup": info }))?,
+        Format::Json => {
+            output::print_json(&json!({ "file": path, "backup": info, "digest": digest }))?
+        }
         Format::Plain | Format::Table => {
             let BackupInfo { revision, keys, bytes, .. } = info;
             let path = path.display();
-            session.note(format!("{path}: revision {revision}, {keys} keys, {bytes} bytes"));
+            session.note(format!(
+                "{path}: revision {revision}, {keys} keys, {bytes} bytes, digest {digest}"
+            ));
         }
     }
     Ok(())

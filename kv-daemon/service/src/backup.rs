@@ -56,6 +56,15 @@ pub struct BackupInfo {
     pub last: (u64, u64),
 }
 
+/// A backup whose checksums are all correct.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VerifiedBackup {
+    /// What the backup contains.
+    pub info: BackupInfo,
+    /// The XXH64 of the snapshot. It equals the [`Store::digest`] of the restored store.
+    pub digest: u64,
+}
+
 /// Why a file is not a valid backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupError {
@@ -166,7 +175,7 @@ fn checksum(position: u64, length: [u8; 4], content: &[u8]) -> u32 {
 ///
 /// # Errors
 /// The file is damaged or not a backup. The error says where.
-pub fn verify(file: impl Read) -> Result<BackupInfo, BackupError> {
+pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
     read(file, |_| Ok(()))
 }
 
@@ -178,7 +187,7 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     let mut store = SharedStore::new();
     let mut step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
     step(Restore::Begin).expect("an empty store can be restored");
-    let info = read(file, |piece| step(Restore::Piece(piece)))?;
+    let info = read(file, |piece| step(Restore::Piece(piece)))?.info;
     let restored = step(Restore::End).map_err(|what| BackupError { position: 0, what });
     restored.map(|()| (info, store))
 }
@@ -187,7 +196,7 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
 fn read(
     file: impl Read,
     mut take: impl FnMut(Bytes) -> Result<(), String>,
-) -> Result<BackupInfo, BackupError> {
+) -> Result<VerifiedBackup, BackupError> {
     let mut reader = Reader { file, position: 0 };
     if reader.take(MAGIC.len())? != MAGIC[..] {
         return Err(BackupError { position: 0, what: "this is not a backup of kv".to_owned() });
@@ -216,7 +225,7 @@ fn read(
         });
     }
     match reader.file.read(&mut [0]) {
-        Ok(0) => Ok(info),
+        Ok(0) => Ok(VerifiedBackup { info, digest: digest.finish() }),
         _ => Err(reader.error("there is something after the end")),
     }
 }

@@ -9,11 +9,13 @@ use std::thread;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::daemon::Setup;
 use crate::support::fake_server::{FakeServer, Reaction, answer, problem};
 use crate::support::http::{Connection, Request};
 use crate::support::kv::{command, kv, kv_with_stdin};
 use crate::support::one_node::OneNode;
-use crate::support::wait_until;
+use crate::support::sandbox::Sandbox;
+use crate::support::{SetOnDrop, wait_until};
 
 /// Writes `number` to the keys `k{number}` and `last` in one transaction.
 fn write(port: u16, number: u64) {
@@ -65,6 +67,43 @@ fn a_backup_under_load_restores_one_consistent_state() {
     let data = dir.path().join("data").display().to_string();
     let refused = kv(&["serve", "--port", "0", "--data-dir", &data, "--restore", &file]);
     assert!(refused.code == Some(2) && refused.err.contains("at byte"), "{refused:?}");
+}
+
+/// The keys and values of a list that fits on one page.
+fn keys_and_values(page: &Value) -> Vec<(&Value, &Value)> {
+    assert_eq!(page["next"], Value::Null);
+    page["items"].as_array().unwrap().iter().map(|item| (&item["key"], &item["value"])).collect()
+}
+
+#[test]
+fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
+    let (sandbox, source) = (Sandbox::new(), OneNode::start(""));
+    let file = sandbox.root().join("all.backup").display().to_string();
+    let (port, stop) = (source.port(), AtomicBool::new(false));
+    let made = thread::scope(|scope| {
+        let _stop = SetOnDrop(&stop);
+        scope.spawn(|| {
+            // The keys repeat, so that they fit on one page however long the backup takes.
+            let numbers = (0..1000).cycle().take_while(|_| !stop.load(Ordering::Relaxed));
+            numbers.for_each(|number| write(port, number));
+        });
+        wait_until("there are some keys", || source.get("/kv/k100").status == 200);
+        kv(&["-p", &port.to_string(), "backup", &file, "--format", "json"]).json()
+    });
+    source.put("/kv/later", b"1");
+    let digest = format!("digest {}", made["digest"].as_str().unwrap());
+    let verified = kv(&["backup", "verify", &file]);
+    assert!(verified.err.contains(&digest), "{digest}: {verified:?}");
+
+    let mut setup = Setup::new(sandbox.root(), "restored", sandbox.port());
+    setup.flags = vec!["--restore".to_owned(), file];
+    let mut restored = setup.start();
+    restored.wait_ready();
+    restored.wait_log(&digest);
+    let then = source.get(&format!("/kv?limit=10000&rev={}", made["backup"]["revision"])).json();
+    let now = restored.get("/kv?limit=10000").unwrap().json();
+    assert!(100 < keys_and_values(&then).len());
+    assert_eq!(keys_and_values(&now), keys_and_values(&then));
 }
 
 #[test]

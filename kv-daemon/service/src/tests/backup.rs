@@ -1,7 +1,7 @@
 //! Tests of backups: a restore returns all data, and any corruption is detected.
 
 use super::*;
-use crate::backup::{BackupEncoder, BackupInfo, restore, verify};
+use crate::backup::{BackupEncoder, BackupInfo, VerifiedBackup, restore, verify};
 use crate::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
@@ -22,7 +22,8 @@ fn a_backup_has_the_whole_store() {
     let (info, restored) = restore(&file[..]).unwrap();
     assert_eq!(restored.view(), store.without_history());
     assert_eq!((info.revision, info.keys, info.last().index), (3001, 3000, Index(9)));
-    assert_eq!(verify(&file[..]), Ok(info));
+    let digest = restored.view().digest();
+    assert_eq!(verify(&file[..]), Ok(VerifiedBackup { info, digest }));
     assert_eq!(file.len() % 512, 32, "etcdctl requires a length of 32 modulo 512");
 }
 

@@ -255,7 +255,7 @@ pub fn backup(input: &[u8]) -> bool {
 
 fn read_backup(file: &[u8]) -> bool {
     let Ok((info, _)) = backup::restore(file) else { return false };
-    assert_eq!(backup::verify(file), Ok(info));
+    assert_eq!(backup::verify(file).map(|verified| verified.info), Ok(info));
     true
 }
 
