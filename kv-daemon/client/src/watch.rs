@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::Client;
 use crate::classify::problem;
-use crate::error::Error;
+use crate::error::{Error, Problem};
 use crate::headers::REVISION;
 use crate::json::parse_event;
 use crate::pool::{Call, ExchangeError, Reply};
@@ -117,6 +117,7 @@ struct ClusterWatch {
 }
 
 /// Why a connection has ended.
+#[derive(Debug)]
 enum Ended {
     /// Try the next server.
     Retry(String),
@@ -190,7 +191,7 @@ impl ClusterWatch {
             let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => return Ended::Retry("the server ended the watch".to_owned()),
-                Ok(Err(why)) => return Ended::Retry(why),
+                Ok(Err(ended)) => return ended,
                 Err(_) => return Ended::Retry("nothing was received for too long".to_owned()),
             };
             self.has_received = true;
@@ -256,14 +257,14 @@ struct MessageReader {
 
 impl MessageReader {
     /// Reads the next event; `None` at the end of the body.
-    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, String> {
+    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, Ended> {
         loop {
             if let Some(message) = self.take() {
                 return Ok(Some(message));
             }
             match body.frame().await {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(error.to_string()),
+                Some(Err(error)) => return Err(Ended::Retry(error.to_string())),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.push(&data)?;
@@ -273,9 +274,14 @@ impl MessageReader {
         }
     }
 
-    fn push(&mut self, data: &Bytes) -> Result<(), String> {
+    fn push(&mut self, data: &Bytes) -> Result<(), Ended> {
         if EVENT_BYTES_MAX < self.buffer.len() + data.len() {
-            return Err("an event is too large".to_owned());
+            // Every server would send the same event again, so a retry cannot help.
+            return Err(Ended::Fatal(Error::TooLarge(Problem {
+                title: "an event is too large".to_owned(),
+                detail: "Read the keys again, and begin a new watch after that read.".to_owned(),
+                ..Problem::default()
+            })));
         }
         self.buffer.extend_from_slice(data);
         Ok(())
@@ -337,5 +343,14 @@ mod tests {
             }
             assert_eq!(found, expected, "parts of {size} bytes");
         }
+    }
+
+    /// Regression: a watch used to reconnect for ever, and to receive the same event each time.
+    #[test]
+    fn an_event_that_is_too_large_ends_the_watch() {
+        // These zeros are never read, so they take no real memory.
+        let data = Bytes::from(vec![0; EVENT_BYTES_MAX + 1]);
+        let ended = MessageReader::default().push(&data);
+        assert!(matches!(ended, Err(Ended::Fatal(Error::TooLarge(_)))), "{ended:?}");
     }
 }

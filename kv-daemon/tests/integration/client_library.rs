@@ -1,14 +1,16 @@
 //! The client library against fake servers with scripted answers: when a request is retried, when
 //! it must not be, and how the client uses the shard map.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_port, get_answer, problem, put_answer,
 };
+use crate::support::http::Connection;
 use carp::{Change, Epoch, Member, MemberId, Moved, ShardMap, Slot, SlotBits};
 use kv_client::pool::Call;
-use kv_client::{Client, Error, Precondition, Settings};
+use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
 use serde_json::json;
 
 fn client(servers: &[String]) -> Client {
@@ -444,4 +446,28 @@ async fn a_list_covers_all_clusters_if_there_are_several() {
         assert_eq!((page.items.len(), page.more), (1, false));
         assert_eq!(server.requests("/kv")[0].target.contains("scatter=true"), scatters);
     }
+}
+
+/// Regression: a watch without changes reported `Unavailable` as soon as its connection broke, if
+/// that connection had lasted longer than the timeout.
+#[tokio::test]
+async fn a_quiet_watch_reconnects_without_an_error() {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let progress = "id:7\nevent:progress\ndata:{\"revision\":7}";
+        let delete = "id:8.0\nevent:delete\ndata:{\"key\":\"k\",\"revision\":8}";
+        for message in [progress, delete] {
+            let mut connection = Connection::from(listener.accept().unwrap().0);
+            connection.read_head().unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nkv-revision: 7\r\n\r\n{message}\n\n");
+            connection.send(response.as_bytes()).unwrap();
+            std::thread::sleep(TIMEOUT + Duration::from_millis(100));
+        }
+    });
+    let mut settings = client_without_map(&[url]).settings().clone();
+    settings.timeout = TIMEOUT;
+    let mut watcher = Client::new(settings).watch(WatchOptions::default()).await;
+    assert_eq!(watcher.next().await.unwrap().unwrap().key, "k");
 }
