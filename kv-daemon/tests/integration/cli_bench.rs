@@ -2,6 +2,7 @@
 //! is not tested.
 
 use crate::support::daemon::{Daemon, Setup};
+use crate::support::fake_server::{FakeServer, answer, problem, put_answer};
 use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 use serde_json::Value;
@@ -110,5 +111,25 @@ fn charts_are_complete_svg_files() {
         for tag in ["<title>", "class=\"a\"", "class=\"b\""] {
             assert!(svg.contains(tag), "{chart}: {tag}");
         }
+    }
+}
+
+/// Regression: if `/metrics` failed before the run, all requests since the start of that server
+/// were counted as part of the run.
+#[test]
+fn bench_reports_no_server_time_if_metrics_are_missing() {
+    for first_status in [200, 503] {
+        let server = FakeServer::start(move |request, earlier| match request.path() {
+            "/metrics" => {
+                let name = "kv_http_request_duration_seconds";
+                let line = |kind| format!("{name}_{kind}{{route=\"/kv/{{key}}\"}} {earlier}\n");
+                answer(if earlier == 0 { first_status } else { 200 }, line("count") + &line("sum"))
+            }
+            "/carp" => problem(404, "no-map", None),
+            _ => put_answer(),
+        });
+        let ran = kv(&["-s", &server.url(), "bench", "--seconds", "0.3", "--clients", "1"]);
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        assert_eq!(ran.err.contains("the servers needed"), first_status == 200, "{ran:?}");
     }
 }

@@ -61,9 +61,10 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let before = server_time(session).await;
     let measured = run(session, workload, clients).await?;
     require_success(&measured.results)?;
-    let (count, seconds) = server_time(session).await;
-    let (count, seconds) = (count - before.0, seconds - before.1);
-    if 0.0 < count {
+    if let (Some(before), Some(after)) = (before, server_time(session).await)
+        && before.0 < after.0
+    {
+        let (count, seconds) = (after.0 - before.0, after.1 - before.1);
         let mean = short_duration(Duration::from_secs_f64((seconds / count).max(0.0)));
         session.note(format!(
             "the servers needed {mean} for a request on average, without the network"
@@ -124,15 +125,16 @@ impl Run {
 }
 
 /// Reads `/metrics` from the configured servers. Returns how many `/kv/{key}` requests they have
-/// answered so far, and the total time they spent on those requests, in seconds.
-async fn server_time(session: &Session) -> (f64, f64) {
+/// answered so far, and the total time they spent on those requests, in seconds. Returns `None`
+/// if a server does not send its metrics, because sums over different servers cannot be compared.
+async fn server_time(session: &Session) -> Option<(f64, f64)> {
     const METRIC: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
     let metrics =
         join_all(servers.iter().map(|it| session.client.request_from(it, Call::get("/metrics"))));
-    let texts = metrics.await.into_iter().flatten().map(|reply| reply.body);
     let (mut count, mut seconds) = (0.0, 0.0);
-    for text in texts {
+    for reply in metrics.await {
+        let text = reply.ok().filter(|reply| reply.status.is_success())?.body;
         for line in String::from_utf8_lossy(&text).lines() {
             let value = line.rsplit_once(' ').and_then(|(_, value)| value.parse::<f64>().ok());
             let Some(kind) = line.strip_prefix(METRIC).filter(|it| it.contains("\"/kv/{key}\""))
@@ -146,7 +148,7 @@ async fn server_time(session: &Session) -> (f64, f64) {
             }
         }
     }
-    (count, seconds)
+    Some((count, seconds))
 }
 
 /// The servers to send requests to: the clusters in the shard map if there is one, otherwise the
