@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use kv_client::json::ItemJson;
+use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::request::ListQuery;
 use kv_service::store::LogCommand;
 use kv_service::store::shared::SharedStore;
@@ -57,7 +57,8 @@ pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Re
     loop {
         let page = store.list(&query);
         for (key, record) in &page.items {
-            let item = ItemJson { key: Some(key), record, with_value: true };
+            let encoding = ValueEncoding::Text;
+            let item = ItemJson { key: Some(key), record, with_value: true, encoding };
             let line = serde_json::to_string(&item).expect("our types have string keys");
             writeln!(out, "{line}").map_err(|error| error.to_string())?;
         }

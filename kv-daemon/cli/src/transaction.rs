@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
+use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
 use kv_client::json::transaction_result::ResultJson;
 use kv_client::{Error, Precondition};
@@ -26,7 +27,7 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     let command = parse(&json)
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
     let result = session.client.transaction(&command).await?;
-    output::print_json(&ResultJson(&result))?;
+    output::print_json(&ResultJson(&result, ValueEncoding::Text))?;
     match result.succeeded {
         true => Ok(()),
         // No message, because the result was already printed.

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::Command;
 
 use kv_client::WatchOptions;
-use kv_client::json::EventJson;
+use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 
@@ -57,7 +57,8 @@ fn print(
 ) -> std::io::Result<()> {
     let kind = if event.record.is_some() { "put" } else { "delete" };
     if format == Format::Json {
-        let json = serde_json::to_string(&EventJson { event, with_previous })?;
+        let json = EventJson { event, with_previous, encoding: ValueEncoding::Text };
+        let json = serde_json::to_string(&json)?;
         // Insert the event's kind as the first field of the JSON object.
         return writeln!(out, "{{\"event\":\"{kind}\",{}", &json[1..]);
     }

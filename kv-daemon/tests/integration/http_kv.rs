@@ -1,10 +1,11 @@
-//! Requests for keys on a single node: status codes, conditions, lists, limits, and which keys are
-//! valid.
+//! Requests for keys, mostly on a single node: status codes, conditions, lists, limits, redirects,
+//! and which keys are valid.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::http::{Request, Response};
 use crate::support::one_node::OneNode;
 
@@ -406,4 +407,39 @@ fn keys_are_listed_as_folders_and_as_lines() {
     for target in ["/kv?separator=//", "/kv?separator=/&rev=2", "/kv?separator=/&count"] {
         assert_eq!(node.get(target).status, 400, "{target}");
     }
+}
+
+#[test]
+fn a_read_tells_caches_that_it_depends_on_accept() {
+    let node = OneNode::start("");
+    node.put("/kv/a", b"1");
+    for header in ["Accept: */*", "Accept: application/json", "If-None-Match: *"] {
+        assert_eq!(node.ask("GET", "/kv/a", &[header], b"").header("vary"), "Accept", "{header}");
+    }
+}
+
+#[test]
+fn a_stale_read_of_a_missing_key_says_that_the_node_may_be_behind() {
+    let node = OneNode::start("");
+    assert!(node.get("/kv/a?stale").text().contains("may be behind"));
+    assert!(node.get("/kv/a").text().contains("Write it first"));
+}
+
+#[test]
+fn a_follower_redirects_a_write_only_on_request() {
+    let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
+    let leader = cluster.wait_leader();
+    let (follower, port) = (cluster.others(leader)[0], cluster.ports()[leader]);
+    assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);
+    for request in [
+        Request::put("/kv/a%20b?redirect&ttl=1h", b"2"),
+        Request::put("/kv/a%20b", b"2").with(&["Prefer: return=minimal, redirect"]),
+        Request::new("DELETE", "/api/v1/kv/a%20b?redirect"),
+    ] {
+        let response = cluster.call(follower, &request);
+        let location = format!("http://127.0.0.1:{port}{}", request.target);
+        assert_eq!((response.status, response.header("location")), (307, location.as_str()));
+    }
+    assert_eq!(cluster.get(leader, "/kv/a%20b"), b"1");
+    assert_eq!(cluster.call(leader, &Request::put("/kv/a%20b?redirect", b"2")).status, 200);
 }

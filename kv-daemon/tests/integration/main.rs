@@ -26,6 +26,7 @@ mod etcd_floods;
 mod etcd_programs;
 mod etcd_watch;
 mod http_admin;
+mod http_api_v1;
 mod http_kv;
 mod http_leases;
 mod http_limits;

@@ -430,3 +430,22 @@ fn a_wrong_address_changes_no_other_member() {
     let voters = cluster.members(0).iter().filter(|member| member["voter"] == true).count();
     assert_eq!(voters, 3);
 }
+
+#[test]
+fn a_read_replica_is_promoted_by_a_post_to_any_member() {
+    let mut cluster = Cluster::start_one_of(3);
+    cluster.setup(2).flags.push("--learner".to_owned());
+    for i in [1, 2] {
+        cluster.start_node(i);
+    }
+    cluster.daemon(2).wait_ready();
+    let member = format!("/cluster/nodes/{}", cluster.name(2));
+    assert_eq!(cluster.call(2, &Request::post(&member, b"")).problem(), "no-route");
+    assert_eq!(cluster.call(2, &Request::get(&member)).json()["voter"], false);
+    // The leader refuses the request while it is still adding the other node.
+    let promote = format!("{member}/promote?wait");
+    wait_until("the promotion is accepted", || {
+        (200..300).contains(&cluster.call(2, &Request::post(&promote, b"")).status)
+    });
+    cluster.wait_voters(&[0, 1, 2]);
+}

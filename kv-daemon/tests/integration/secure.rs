@@ -57,6 +57,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("POST", "/cluster/nodes", "a"),
     ("GET", "/cluster/nodes/x", "r"),
     ("PATCH", "/cluster/nodes/x", "a"),
+    ("POST", "/cluster/nodes/x/promote", "a"),
     ("DELETE", "/cluster/nodes/x", "a"),
     ("GET", "/cluster/leader", "r"),
     ("POST", "/cluster/leader", "a"),

@@ -1,7 +1,8 @@
 //! The JSON that servers and clients exchange: keys with their records, pages of a list, and
 //! transactions. Server and client use the same code, so that each format is defined once.
 //!
-//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
+//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`. Values can
+//! also be written in base64 throughout: see [`ValueEncoding`].
 
 pub mod lease;
 pub mod members;
@@ -18,6 +19,15 @@ use kv_service::request::{Event, KEY_BYTES_MAX, ListShape, Listed, Record};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::{Map, Value};
 
+/// How the values of keys are written in JSON. It does not affect the keys themselves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValueEncoding {
+    /// `value` is text. A value that is not UTF-8 is written as base64 in `value_b64` instead.
+    Text,
+    /// `value` is always base64. The paths below `/api/v1` use this form.
+    Base64,
+}
+
 /// A record as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `lease` if it
 /// has one.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +38,8 @@ pub struct ItemJson<'a> {
     pub record: &'a Record,
     /// Whether the value is included.
     pub with_value: bool,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
 /// A page of a list as JSON: `items`, `next`, `count`, `revision`, `cluster`.
@@ -37,6 +49,8 @@ pub struct PageJson<'a> {
     pub listed: &'a Listed,
     /// The cluster that these keys come from. Set only if other clusters hold keys too.
     pub cluster: Option<&'a MemberId>,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
 /// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, `lease` and
@@ -47,6 +61,8 @@ pub struct EventJson<'a> {
     pub event: &'a Event,
     /// Whether the record before the change is included.
     pub with_previous: bool,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
 impl Serialize for EventJson<'_> {
@@ -55,7 +71,7 @@ impl Serialize for EventJson<'_> {
         let mut map = serializer.serialize_map(None)?;
         bytes_entry(&mut map, "key", "key_b64", key)?;
         if let Some(record) = record {
-            bytes_entry(&mut map, "value", "value_b64", &record.value)?;
+            value_entry(&mut map, &record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &id.revision)?;
         if let Some(record) = record {
@@ -66,7 +82,8 @@ impl Serialize for EventJson<'_> {
             }
         }
         if self.with_previous {
-            let item = |record| ItemJson { key: None, record, with_value: true };
+            let encoding = self.encoding;
+            let item = |record| ItemJson { key: None, record, with_value: true, encoding };
             map.serialize_entry("previous", &previous.as_ref().map(item))?;
         }
         map.end()
@@ -80,7 +97,7 @@ impl Serialize for ItemJson<'_> {
             bytes_entry(&mut map, "key", "key_b64", key)?;
         }
         if self.with_value {
-            bytes_entry(&mut map, "value", "value_b64", &self.record.value)?;
+            value_entry(&mut map, &self.record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &self.record.mod_revision)?;
         map.serialize_entry("create_revision", &self.record.create_revision)?;
@@ -89,6 +106,18 @@ impl Serialize for ItemJson<'_> {
             map.serialize_entry("lease", &self.record.lease)?;
         }
         map.end()
+    }
+}
+
+/// Serializes the value of a key.
+fn value_entry<M: SerializeMap>(
+    map: &mut M,
+    value: &[u8],
+    encoding: ValueEncoding,
+) -> Result<(), M::Error> {
+    match encoding {
+        ValueEncoding::Text => bytes_entry(map, "value", "value_b64", value),
+        ValueEncoding::Base64 => map.serialize_entry("value", &STANDARD.encode(value)),
     }
 }
 
@@ -115,6 +144,7 @@ impl<'a> Serialize for PageJson<'a> {
                 key: Some(key),
                 record,
                 with_value,
+                encoding: self.encoding,
             };
             map.serialize_entry("items", &items.iter().map(item).collect::<Vec<_>>())?;
             map.serialize_entry("next", &next.as_deref().map(encode_cursor))?;
@@ -276,7 +306,8 @@ mod tests {
                     record: record.map(|it| Record { mod_revision: 9, ..it.clone() }),
                     ..event
                 };
-                let json = EventJson { event: &event, with_previous: true };
+                let json =
+                    EventJson { event: &event, with_previous: true, encoding: ValueEncoding::Text };
                 let json = serde_json::to_string(&json).unwrap();
                 assert_eq!(parse_event("9.2", kind, &json), Some(event), "{json}");
             }
@@ -300,7 +331,8 @@ mod tests {
         let json = |shape| {
             let (items, next) = (items.clone(), Some("z".into()));
             let listed = Listed { shape, items, count: 2, next, revision: 9 };
-            serde_json::to_string(&PageJson { listed: &listed, cluster: None }).unwrap()
+            let page = PageJson { listed: &listed, cluster: None, encoding: ValueEncoding::Text };
+            serde_json::to_string(&page).unwrap()
         };
         let text = json(ListShape::Items);
         assert_eq!(

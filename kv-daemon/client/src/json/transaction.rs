@@ -22,30 +22,47 @@ use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use super::{decode_cursor, encode_cursor, insert_bytes};
+use super::{ValueEncoding, decode_cursor, encode_cursor, insert_bytes};
 
-/// Parses a transaction. The error says what is wrong and where.
+/// Parses a transaction whose values are text. The error says what is wrong and where.
 pub fn parse(json: &[u8]) -> Result<Command, String> {
-    let transaction: TransactionFields =
-        serde_json::from_slice(json).map_err(|it| it.to_string())?;
-    Ok(transaction.into())
+    parse_with(json, ValueEncoding::Text)
 }
 
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct TransactionFields {
-    compare: Vec<ParsedCompare>,
-    success: Vec<ParsedOperation>,
-    failure: Vec<ParsedOperation>,
+/// Like [`parse`], for a transaction whose values have the given encoding.
+pub fn parse_with(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
+    let command = match encoding {
+        ValueEncoding::Text => {
+            serde_json::from_slice::<TransactionFields<false>>(json).map(Command::from)
+        }
+        ValueEncoding::Base64 => {
+            serde_json::from_slice::<TransactionFields<true>>(json).map(Command::from)
+        }
+    };
+    command.map_err(|error| error.to_string())
 }
 
-struct ParsedCompare(Compare);
-struct ParsedOperation(Operation);
+/// `BASE64` says whether `value` is base64. It is a parameter of the type because a derived
+/// `Deserialize` cannot be given an argument.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TransactionFields<const BASE64: bool> {
+    #[serde(default)]
+    compare: Vec<ParsedCompare<BASE64>>,
+    #[serde(default)]
+    success: Vec<ParsedOperation<BASE64>>,
+    #[serde(default)]
+    failure: Vec<ParsedOperation<BASE64>>,
+}
 
-impl From<TransactionFields> for Command {
-    fn from(fields: TransactionFields) -> Command {
-        let operations =
-            |list: Vec<ParsedOperation>| list.into_iter().map(|ParsedOperation(it)| it).collect();
+struct ParsedCompare<const BASE64: bool>(Compare);
+struct ParsedOperation<const BASE64: bool>(Operation);
+
+impl<const BASE64: bool> From<TransactionFields<BASE64>> for Command {
+    fn from(fields: TransactionFields<BASE64>) -> Command {
+        let operations = |list: Vec<ParsedOperation<BASE64>>| {
+            list.into_iter().map(|ParsedOperation(it)| it).collect()
+        };
         Command {
             compares: fields.compare.into_iter().map(|ParsedCompare(it)| it).collect(),
             then: operations(fields.success),
@@ -54,18 +71,18 @@ impl From<TransactionFields> for Command {
     }
 }
 
-impl<'de> Deserialize<'de> for ParsedCompare {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ParsedCompare, D::Error> {
-        let compare = Fields::deserialize(deserializer)?.into_compare();
+impl<'de, const BASE64: bool> Deserialize<'de> for ParsedCompare<BASE64> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let compare = Fields::deserialize(deserializer)?.into_compare(BASE64);
         compare.map(ParsedCompare).map_err(D::Error::custom)
     }
 }
 
-impl<'de> Deserialize<'de> for ParsedOperation {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ParsedOperation, D::Error> {
+impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(rename_all = "snake_case")]
-        enum Named<'a> {
+        enum Named<'a, const BASE64: bool> {
             #[serde(borrow)]
             Put(Box<Fields<'a>>),
             #[serde(borrow)]
@@ -76,10 +93,10 @@ impl<'de> Deserialize<'de> for ParsedOperation {
             List(Box<Fields<'a>>),
             #[serde(borrow)]
             Expire(Box<Fields<'a>>),
-            Transaction(TransactionFields),
+            Transaction(TransactionFields<BASE64>),
         }
-        let operation = match Named::deserialize(deserializer)? {
-            Named::Put(fields) => fields.into_put(),
+        let operation = match Named::<BASE64>::deserialize(deserializer)? {
+            Named::Put(fields) => fields.into_put(BASE64),
             Named::Delete(fields) => fields.into_delete(),
             Named::Get(fields) => fields.into_get(),
             Named::List(fields) => fields.into_list(),
@@ -164,7 +181,7 @@ enum Sign {
 }
 
 impl<'a> Fields<'a> {
-    fn into_put(mut self: Box<Self>) -> Result<Operation, String> {
+    fn into_put(mut self: Box<Self>, is_base64: bool) -> Result<Operation, String> {
         let value = match self.value.take() {
             Some(Scalar::Number(number)) => {
                 return Err(format!("the value of a put is a text: \"{number}\""));
@@ -173,7 +190,7 @@ impl<'a> Fields<'a> {
             None => None,
         };
         let value =
-            bytes_of("value", value, self.value_b64.take())?.ok_or("a put needs a `value`")?;
+            value_of(value, self.value_b64.take(), is_base64)?.ok_or("a put needs a `value`")?;
         let key = self.take_key()?.ok_or("a put needs a `key`")?;
         self.finish("put")?;
         Ok(Operation::Put { key, value })
@@ -236,7 +253,7 @@ impl<'a> Fields<'a> {
         Ok(Operation::Expire { key, expiry })
     }
 
-    fn into_compare(mut self) -> Result<Compare, String> {
+    fn into_compare(mut self, is_base64: bool) -> Result<Compare, String> {
         let relation = match self.op.take() {
             None | Some(Sign::Equal) => Relation::Equal,
             Some(Sign::NotEqual) => Relation::NotEqual,
@@ -265,7 +282,7 @@ impl<'a> Fields<'a> {
                     Scalar::Text(text) => Some(Text(text)),
                     Scalar::Number(_) => None,
                 });
-                let value = bytes_of("value", text, self.value_b64.take())?;
+                let value = value_of(text, self.value_b64.take(), is_base64)?;
                 Test::Value(relation, value.ok_or("a compare needs a `value`")?)
             }
         };
@@ -334,6 +351,21 @@ impl<'a> Fields<'a> {
 
 /// The default `limit` of a list operation.
 pub const LIST_ITEMS_DEFAULT: u32 = 1000;
+
+/// The bytes given in `value` or `value_b64`. `is_base64` says whether `value` is base64 too.
+fn value_of(
+    value: Option<Text<'_>>,
+    value_b64: Option<Text<'_>>,
+    is_base64: bool,
+) -> Result<Option<Bytes>, String> {
+    match (value, value_b64) {
+        (Some(Text(value)), None) if is_base64 => match STANDARD.decode(value.as_bytes()) {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(_) => Err("`value` is not base64".to_owned()),
+        },
+        (value, value_b64) => bytes_of("value", value, value_b64),
+    }
+}
 
 /// The bytes of a field that is given as text or as base64.
 fn bytes_of(

@@ -11,11 +11,11 @@ use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use super::{ItemJson, PageJson, ReceivedItem, ReceivedPage, decode_cursor};
+use super::{ItemJson, PageJson, ReceivedItem, ReceivedPage, ValueEncoding, decode_cursor};
 
-/// The result of a transaction as JSON.
+/// The result of a transaction as JSON, with its values in the given encoding.
 #[derive(Clone, Copy, Debug)]
-pub struct ResultJson<'a>(pub &'a TransactionResult);
+pub struct ResultJson<'a>(pub &'a TransactionResult, pub ValueEncoding);
 
 impl Serialize for ResultJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -23,19 +23,19 @@ impl Serialize for ResultJson<'_> {
         let mut map = serializer.serialize_map(Some(3))?;
         map.serialize_entry("succeeded", succeeded)?;
         map.serialize_entry("revision", revision)?;
-        map.serialize_entry("results", &ResultList(operations, DEPTH_MAX))?;
+        map.serialize_entry("results", &ResultList(operations, DEPTH_MAX, self.1))?;
         map.end()
     }
 }
 
 /// The results of one transaction as a flat list: the entry of a nested transaction is followed by
 /// the results of its operations. The `usize` is the remaining nesting depth, including this level.
-struct ResultList<'a>(&'a [OperationResult], usize);
+struct ResultList<'a>(&'a [OperationResult], usize, ValueEncoding);
 
 impl Serialize for ResultList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(None)?;
-        let mut left = self.0;
+        let ResultList(mut left, depth, encoding) = *self;
         while let Some((result, rest)) = left.split_first() {
             left = rest;
             match result {
@@ -47,23 +47,29 @@ impl Serialize for ResultList<'_> {
                 }
                 OperationResult::Got(record) => {
                     let item = record.as_ref();
-                    let item = item.map(|record| ItemJson { key: None, record, with_value: true });
+                    let item = item.map(|record| ItemJson {
+                        key: None,
+                        record,
+                        with_value: true,
+                        encoding,
+                    });
                     list.serialize_element(&Named("get", item))?;
                 }
                 OperationResult::Listed(listed) => {
-                    list.serialize_element(&Named("list", PageJson { listed, cluster: None }))?;
+                    let page = PageJson { listed, cluster: None, encoding };
+                    list.serialize_element(&Named("list", page))?;
                 }
                 OperationResult::Expires { found } => {
                     list.serialize_element(&json!({ "expire": { "found": found } }))?;
                 }
                 OperationResult::Transaction { succeeded, results } => {
                     // Do not trust the count or the depth: the results may come from another node.
-                    let own = if self.1 == 1 { 0 } else { left.len().min(*results as usize) };
+                    let own = if depth == 1 { 0 } else { left.len().min(*results as usize) };
                     let (inside, rest) = left.split_at(own);
                     left = rest;
                     list.serialize_element(&Named(
                         "transaction",
-                        Inner(*succeeded, ResultList(inside, self.1 - 1)),
+                        Inner(*succeeded, ResultList(inside, depth - 1, encoding)),
                     ))?;
                 }
             }
@@ -181,7 +187,7 @@ mod tests {
                 OperationResult::Listed(Box::new(listed)),
             ],
         };
-        let json = serde_json::to_string(&ResultJson(&result)).unwrap();
+        let json = serde_json::to_string(&ResultJson(&result, ValueEncoding::Text)).unwrap();
         let expected = r#"{"succeeded":true,"revision":9,"results":[
             {"put":{"created":true,"version":1}},
             {"transaction":{"succeeded":false,"results":[{"delete":{"deleted":2}},

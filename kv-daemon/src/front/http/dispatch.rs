@@ -11,6 +11,7 @@ use warp::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use warp::{Filter, Rejection};
 
+use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
 use super::routes::{self, Needed, Route};
@@ -18,6 +19,7 @@ use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES};
 use crate::front::access::{Access, Role, audit};
 use kv_client::headers::{EPOCH, REVISION, SERVED_BY};
+use kv_client::json::ValueEncoding;
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::units::parse_duration;
@@ -130,7 +132,11 @@ fn dispatch<'a>(
     let node = &*api.shared.node;
     let pretty = *pretty;
     let has_only_common_headers = has_only_common_headers(headers);
-    let context = RequestContext {
+    let encoding = match path.starts_with(routes::API_V1) {
+        true => ValueEncoding::Base64,
+        false => ValueEncoding::Text,
+    };
+    let mut context = RequestContext {
         api,
         node,
         headers,
@@ -139,9 +145,17 @@ fn dispatch<'a>(
         params,
         deadline,
         pretty,
+        encoding,
         access: client.clone(),
         body_stream: body,
     };
+    let writes_key = matches!(*method, Method::PUT | Method::DELETE) && route.path == "/kv/{key}";
+    if writes_key
+        && redirect::is_wanted(&mut context)?
+        && let Some(response) = redirect::to_leader(&context, path, query)
+    {
+        return Ok(Box::pin(std::future::ready(Ok(response))));
+    }
     Ok(handler(context))
 }
 

@@ -8,17 +8,18 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, json};
-use warp::http::header::{ACCEPT, ETAG, HeaderName, X_CONTENT_TYPE_OPTIONS};
+use warp::http::header::{ACCEPT, ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::front::access::Role;
+use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param, internal};
 use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
-use kv_client::json::{ItemJson, insert_bytes};
+use kv_client::json::{ItemJson, ValueEncoding, insert_bytes};
 use kv_service::params::BadParam;
 use kv_service::request::{
     Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS,
@@ -37,7 +38,7 @@ static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
-/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON.
+/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or asks below `/api/v1`.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let level = read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
@@ -67,16 +68,17 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if if_match.is_some_and(|wanted| !condition::matches(&wanted, current)) {
         return Err(Problem::condition_failed(current, revision));
     }
-    let Some(record) = record else { return Err(Problem::no_key(revision)) };
+    let Some(record) = record else { return Err(Problem::no_key(revision, level)) };
     let is_unchanged = if_none_match.is_some_and(|wanted| condition::matches(&wanted, current));
     let etag = condition::etag(record.mod_revision);
     let (created, version, lease) = (record.create_revision, record.version, record.lease);
+    let encoding = context.encoding;
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
-    } else if accepts(context.headers, "application/json") {
+    } else if encoding == ValueEncoding::Base64 || accepts(context.headers, "application/json") {
         reply::json(
             StatusCode::OK,
-            &ItemJson { key: Some(&key), record: &record, with_value: true },
+            &ItemJson { key: Some(&key), record: &record, with_value: true, encoding },
             context.pretty,
         )
     } else {
@@ -85,6 +87,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let headers = response.headers_mut();
     // A browser must never treat a stored value as a page or a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // A cache must not answer a request for JSON with the raw value, or the other way round.
+    headers.insert(VARY, HeaderValue::from_static("Accept"));
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(created));
     headers.insert(&VERSION, HeaderValue::from(version));
@@ -110,7 +114,8 @@ pub fn ask_in_background(
     context.api.shared.in_background(async move { node.ask(request, deadline, origin).await })
 }
 
-/// `PUT /kv/{key}`: the body is the value, whatever its content type.
+/// `PUT /kv/{key}`: the body is the value, whatever its content type. Below `/api/v1`, the body is
+/// JSON that contains the value.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let key = context.key()?;
     context.allow_key(&key, Role::Write)?;
@@ -118,7 +123,10 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let expiry = expiry(&mut context)?;
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
-    let body = context.body(context.node.value_bytes_max).await?;
+    let body = match context.encoding {
+        ValueEncoding::Text => context.body(context.node.value_bytes_max).await?,
+        ValueEncoding::Base64 => Box::pin(api_v1::read_value(&mut context, &key)).await?,
+    };
 
     let request = Request::Put { key: key.clone(), value: body.bytes.clone(), condition };
     if with_previous || expiry != Expiry::Never {
@@ -230,8 +238,9 @@ async fn write_by_transaction(
             let current = record.map(|record| record.mod_revision);
             return Err(Problem::condition_failed(current, revision));
         }
-        let previous = record.as_ref();
-        let previous = previous.map(|record| ItemJson { key: None, record, with_value: true });
+        let (previous, encoding) = (record.as_ref(), context.encoding);
+        let previous =
+            previous.map(|record| ItemJson { key: None, record, with_value: true, encoding });
         body.insert("previous".to_owned(), json!(previous));
     }
     let is_new = match results.next() {
@@ -315,7 +324,7 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
 
 /// The response without a body to a successful write, if the client prefers that.
 fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
-    if context.has_only_common_headers || !wants_minimal(context.headers) {
+    if context.has_only_common_headers || !prefers(context.headers, "return=minimal") {
         return None;
     }
     let mut response = reply::empty(StatusCode::NO_CONTENT);
@@ -323,12 +332,11 @@ fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
     Some(response)
 }
 
-/// Whether the request has `Prefer: return=minimal` (RFC 7240). Other preferences are ignored, as
-/// the RFC says.
-fn wants_minimal(headers: &HeaderMap) -> bool {
-    let is_minimal =
-        |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case("return=minimal"));
-    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(is_minimal))
+/// Whether the header `Prefer` (RFC 7240) lists the preference `wanted`. Unknown preferences are
+/// ignored, as the RFC says.
+pub fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
+    let has_it = |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(wanted));
+    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(has_it))
 }
 
 /// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
@@ -415,9 +423,9 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("prefer", "respond-async, return=minimal".parse().unwrap());
         headers.insert(ACCEPT, "text/html, application/json;q=0.9".parse().unwrap());
-        assert!(wants_minimal(&headers) && accepts(&headers, "application/json"));
+        assert!(prefers(&headers, "return=minimal") && accepts(&headers, "application/json"));
         headers.insert("prefer", "return=representation".parse().unwrap());
         headers.insert(ACCEPT, "*/*".parse().unwrap());
-        assert!(!wants_minimal(&headers) && !accepts(&headers, "application/json"));
+        assert!(!prefers(&headers, "return=minimal") && !accepts(&headers, "application/json"));
     }
 }

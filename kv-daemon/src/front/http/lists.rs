@@ -79,7 +79,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     };
     let ownership = if all_clusters { None } else { shared_ownership(context.node) };
     let cluster = ownership.as_deref().map(Ownership::cluster);
-    let page = PageJson { listed: &listed, cluster };
+    let page = PageJson { listed: &listed, cluster, encoding: context.encoding };
     let mut response = reply::json(StatusCode::OK, &page, context.pretty);
     add_freshness(context.node, response.headers_mut(), level, listed.revision);
     Ok(response)
@@ -94,9 +94,9 @@ async fn folder(
 ) -> Result<Response, Refused> {
     let store = context.api.shared.view(context.deadline, level).await?;
     let FolderPage { items, next } = store.folder(&query, separator);
-    let with_value = query.shape == ListShape::Items;
+    let (with_value, encoding) = (query.shape == ListShape::Items, context.encoding);
     let item = |(key, record): &(Bytes, Option<_>)| match record {
-        Some(record) => json!(ItemJson { key: Some(key), record, with_value }),
+        Some(record) => json!(ItemJson { key: Some(key), record, with_value, encoding }),
         None => {
             let mut fields = serde_json::Map::new();
             insert_bytes(&mut fields, "key", key);
@@ -127,9 +127,9 @@ async fn lines(
     let permit = Arc::clone(&context.api.long_reads).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
-    let revision = store.revision();
+    let (revision, encoding) = (store.revision(), context.encoding);
     let rest = Some((query, limit.unwrap_or(u64::MAX)));
-    let parts = stream::unfold((store, rest, permit), |(store, rest, permit)| async move {
+    let parts = stream::unfold((store, rest, permit), move |(store, rest, permit)| async move {
         tokio::task::yield_now().await;
         let (mut query, left) = rest.filter(|(_, left)| *left != 0)?;
         query.limit = u32::try_from(left).unwrap_or(u32::MAX).min(LINES_PER_STEP);
@@ -137,7 +137,7 @@ async fn lines(
         let mut text = Vec::new();
         for (key, record) in &page.items {
             let with_value = query.shape == ListShape::Items;
-            let item = ItemJson { key: Some(key), record, with_value };
+            let item = ItemJson { key: Some(key), record, with_value, encoding };
             serde_json::to_writer(&mut text, &item).expect("writing to a Vec cannot fail");
             text.push(b'\n');
         }

@@ -103,8 +103,32 @@ pub async fn update(mut context: RequestContext<'_>) -> Result<Response, Refused
     let (wait, hops) = take_flag_and_hops(&mut context, "wait")?;
     let (request, body): (UpdateRequest, Bytes) =
         json_body(&mut context, r#"{"address":"localhost:8004"} or {"voter":true}"#).await?;
+    let wanted = context.path_param;
+    update_member(context, wanted, (request, body), wait, hops).await
+}
+
+/// `POST /cluster/nodes/{id}/promote`: the same as `PATCH` with `{"voter":true}`.
+pub async fn promote(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+    let path_param = context.path_param;
+    let wanted = path_param.strip_suffix("/promote");
+    let wanted =
+        wanted.ok_or_else(|| Problem::no_route(&format!("/cluster/nodes/{path_param}")))?;
+    let (wait, hops) = take_flag_and_hops(&mut context, "wait")?;
+    let request = UpdateRequest { address: None, voter: Some(true) };
+    let body = Bytes::from(json!(request).to_string());
+    update_member(context, wanted, (request, body), wait, hops).await
+}
+
+/// Changes the member `wanted`. `body` is the request as JSON, to forward it to the leader.
+async fn update_member(
+    context: RequestContext<'_>,
+    wanted: &str,
+    (request, body): (UpdateRequest, Bytes),
+    wait: bool,
+    hops: u8,
+) -> Result<Response, Refused> {
     let (node, serving, pretty) = (context.node, context.serving_for_change()?, context.pretty);
-    let (wanted, deadline) = (context.path_param, context.deadline);
+    let deadline = context.deadline;
     let (path, flag) = (format!("/cluster/nodes/{wanted}"), wait.then_some("wait"));
     let request_to_leader =
         LeaderRequest { method: Method::PATCH, path: &path, flag, body, hops, deadline };

@@ -12,9 +12,9 @@ use crate::observe::prometheus::{BUCKETS_MICROS, Histogram, Text};
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "other"];
 
 /// The status codes that have counts of their own, sorted. All others are counted as 500.
-const CODES: [u16; 23] = [
-    200, 201, 202, 204, 304, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 414, 421, 422, 429,
-    500, 503, 504, 507,
+const CODES: [u16; 24] = [
+    200, 201, 202, 204, 304, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 414, 421, 422,
+    429, 500, 503, 504, 507,
 ];
 
 /// Requests by route, method and status code.
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn all_our_codes_and_methods_have_their_own_counts() {
         assert!(CODES.is_sorted());
-        for code in [202, 401, 403] {
+        for code in [202, 307, 401, 403] {
             assert!(CODES.contains(&code), "{code}");
         }
         for method in ROUTES.iter().flat_map(Route::methods) {

@@ -13,6 +13,7 @@ mod lists;
 pub mod members;
 mod metrics;
 mod openapi;
+mod redirect;
 pub mod reply;
 pub mod request;
 pub mod routes;

@@ -14,8 +14,11 @@ type Params = (&'static str, &'static str, &'static [(&'static str, &'static str
 const KEY_OF_LEASE: (&str, &str) =
     ("key", "if several clusters share a shard map: a key of the cluster that has the lease");
 
+const REDIRECT: (&str, &str) =
+    ("redirect", "a follower answers with 307 and the URL at the leader");
+
 /// The query parameters of the requests for keys, besides the common `timeout` and `pretty`.
-const PARAMS: [Params; 12] = [
+const PARAMS: [Params; 11] = [
     (
         "/kv/{key}",
         "get",
@@ -35,6 +38,7 @@ const PARAMS: [Params; 12] = [
             ("prev", "return the record that was replaced"),
             ("ttl", "delete the key if it is not written again in this time"),
             ("lease", "delete the key when this lease ends"),
+            REDIRECT,
         ],
     ),
     (
@@ -43,6 +47,7 @@ const PARAMS: [Params; 12] = [
         &[
             ("cas", "delete only if the key is at this revision"),
             ("prev", "return the record that was deleted"),
+            REDIRECT,
         ],
     ),
     (
@@ -90,7 +95,6 @@ const PARAMS: [Params; 12] = [
     ("/leases/{id}", "get", &[KEY_OF_LEASE]),
     ("/leases/{id}", "delete", &[KEY_OF_LEASE]),
     ("/leases/{id}", "post", &[KEY_OF_LEASE]),
-    ("/api/v1/kv", "get", &[("prefix", "only keys with this prefix")]),
 ];
 
 pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refused> {
@@ -101,12 +105,12 @@ pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refuse
 fn document() -> Value {
     let mut paths: Map<String, Value> =
         ROUTES.iter().map(|route| (route.path.to_owned(), path_item(route))).collect();
-    // Move the lease renewal to its real path. The route table cannot express a path that continues
+    // Move these requests to their real paths. The route table cannot express a path that continues
     // after its variable, as `/leases/{id}/keepalive` does.
-    if let Some(renewal) =
-        paths.get_mut("/leases/{id}").and_then(|it| it.as_object_mut()?.remove("post"))
-    {
-        paths.insert("/leases/{id}/keepalive".to_owned(), json!({ "post": renewal }));
+    for (path, action) in [("/leases/{id}", "keepalive"), ("/cluster/nodes/{id}", "promote")] {
+        if let Some(post) = paths.get_mut(path).and_then(|it| it.as_object_mut()?.remove("post")) {
+            paths.insert(format!("{path}/{action}"), json!({ "post": post }));
+        }
     }
     let problem = json!({
         "type": "object",

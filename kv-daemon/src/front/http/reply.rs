@@ -16,7 +16,7 @@ use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
 use kv_service::params::{BadParam, KeyFault};
-use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, Reason};
+use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 
 pub static JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub static PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -131,8 +131,14 @@ impl Problem {
         )
     }
 
-    pub fn no_key(revision: u64) -> Box<Problem> {
-        let (title, detail) = ("the key does not exist", "Write it first, or check its spelling.");
+    pub fn no_key(revision: u64, level: ReadLevel) -> Box<Problem> {
+        let detail = match level {
+            ReadLevel::Linearizable => "Write it first, or check its spelling.",
+            ReadLevel::Stale { .. } => {
+                "This node may be behind the leader. To be sure, read it without `stale`."
+            }
+        };
+        let title = "the key does not exist";
         let problem = Problem::new(StatusCode::NOT_FOUND, "no-key", title, detail);
         Box::new(Problem { revision: Some(revision), ..*problem })
     }

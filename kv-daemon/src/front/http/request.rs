@@ -21,6 +21,7 @@ use crate::front::access::{Access, Role};
 use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin, Serving};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
+use kv_client::json::ValueEncoding;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
@@ -58,6 +59,8 @@ pub struct RequestContext<'a> {
     pub deadline: Instant,
     /// Whether JSON is to be indented.
     pub pretty: bool,
+    /// How values are written in the JSON of the request and of the response.
+    pub encoding: ValueEncoding,
     /// The client's permissions; `None` if the client is not restricted.
     pub access: Option<Arc<Access>>,
     /// The body; read it with [`RequestContext::body`].

@@ -13,9 +13,7 @@ use super::dispatch::TIMEOUT_MAX;
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext};
 use super::sharding::{ask, change, show};
-use super::{
-    admin, api_v1, backup, digest, keys, leases, lists, members, openapi, transaction, watch,
-};
+use super::{admin, backup, digest, keys, leases, lists, members, openapi, transaction, watch};
 use crate::front::access::Role;
 use crate::observe::status;
 
@@ -67,6 +65,9 @@ pub enum Needed {
     /// The request must come from another node.
     Node,
 }
+
+/// Every route also exists below this prefix. There, values in JSON are always base64.
+pub const API_V1: &str = "/api/v1";
 
 /// All routes. They are searched in this order, so the most frequent one comes first.
 pub static ROUTES: &[Route] = &[
@@ -143,9 +144,10 @@ pub static ROUTES: &[Route] = &[
     .timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/nodes/{id}",
-        "one member; DELETE removes it",
+        "one member; DELETE removes it, POST /cluster/nodes/{id}/promote makes it a voter",
         &[
             ("GET", |it| Box::pin(members::show(it))),
+            ("POST", |it| Box::pin(members::promote(it))),
             ("PATCH", |it| Box::pin(members::update(it))),
             ("DELETE", |it| Box::pin(members::remove(it))),
         ],
@@ -212,22 +214,6 @@ pub static ROUTES: &[Route] = &[
         .accesses_keys()
         .users(Users::Nodes),
     Route::new(
-        "/api/v1/kv/{key}",
-        "one key with its value in base64",
-        &[
-            ("GET", |it| Box::pin(api_v1::get(it))),
-            ("PUT", |it| Box::pin(api_v1::put(it))),
-            ("DELETE", |it| Box::pin(keys::delete(it))),
-        ],
-    )
-    .accesses_keys(),
-    Route::new(
-        "/api/v1/kv",
-        "the first 10,000 keys with values in base64: ?prefix=",
-        &[("GET", |it| Box::pin(api_v1::list(it)))],
-    )
-    .accesses_keys(),
-    Route::new(
         "/openapi.json",
         "this API for programs",
         &[("GET", |it| Box::pin(openapi::openapi(it)))],
@@ -244,10 +230,7 @@ pub static ROUTES: &[Route] = &[
 pub fn find(path: &str) -> Option<(&'static Route, &str)> {
     let path = if path.is_empty() { "/" } else { path };
     let found = find_exactly(path);
-    // Below `/api/v1`, only keys have routes of their own. For other paths, the prefix is ignored.
-    found.or_else(|| {
-        path.strip_prefix("/api/v1").filter(|rest| rest.len() > 1).and_then(find_exactly)
-    })
+    found.or_else(|| path.strip_prefix(API_V1).filter(|rest| rest.len() > 1).and_then(find_exactly))
 }
 
 fn find_exactly(path: &str) -> Option<(&'static Route, &str)> {
@@ -364,7 +347,7 @@ mod tests {
             ("/health/live", Some(("/livez", ""))),
             ("/health/", None),
             ("/carp/slots/7", Some(("/carp/slots/{n}", "7"))),
-            ("/api/v1/kv/a", Some(("/api/v1/kv/{key}", "a"))),
+            ("/api/v1/kv/a", Some(("/kv/{key}", "a"))),
             ("/api/v1/cluster/nodes", Some(("/cluster/nodes", ""))),
             ("/api/v1/", None),
         ] {

@@ -12,7 +12,8 @@ use super::request::{Refused, RequestContext, internal};
 use crate::front::access::Access;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::REVISION;
-use kv_client::json::transaction::parse;
+use kv_client::json::ValueEncoding;
+use kv_client::json::transaction::parse_with;
 use kv_client::json::transaction_result::ResultJson;
 use kv_service::request::Answer;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -29,7 +30,7 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, Refuse
     let body = context.body(bytes_max).await?;
     let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
     let asked = (context.access.clone(), retry_key, origin);
-    let answer = answer(node, json, asked, context.deadline, context.pretty);
+    let answer = answer(node, json, asked, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
         return Box::pin(answer).await;
     }
@@ -41,9 +42,10 @@ async fn answer(
     json: Bytes,
     (access, retry_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
     deadline: Instant,
+    encoding: ValueEncoding,
     pretty: bool,
 ) -> Result<Response, Refused> {
-    let command = parse(&json)
+    let command = parse_with(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
     let request = command.into_request().with_retry_key(retry_key);
     if let Some(access) = access {
@@ -51,7 +53,7 @@ async fn answer(
     }
     let answer = node.ask(request, deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal()) };
-    let mut response = reply::json(StatusCode::OK, &ResultJson(&result), pretty);
+    let mut response = reply::json(StatusCode::OK, &ResultJson(&result, encoding), pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(result.revision));
     Ok(response)
 }

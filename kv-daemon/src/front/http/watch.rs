@@ -23,7 +23,7 @@ use crate::front::access::Access;
 use crate::node::Serving;
 use crate::watches::OpenWatch;
 use kv_client::headers::{REVISION, position_after};
-use kv_client::json::EventJson;
+use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
 use kv_service::request::{Event, EventId, Failure, Reason, Record};
@@ -84,6 +84,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
         watch,
         ready,
         with_previous,
+        encoding: context.encoding,
         has_begun: false,
         memory: None,
     };
@@ -161,6 +162,7 @@ struct Events {
     /// Events that were read and not sent yet.
     ready: VecDeque<Event>,
     with_previous: bool,
+    encoding: ValueEncoding,
     /// Whether `next` has been called yet.
     has_begun: bool,
     /// The memory reserved in the response budget for the most recent event.
@@ -217,7 +219,7 @@ impl Events {
             }
         };
         let kind = if event.record.is_some() { "put" } else { "delete" };
-        let data = EventJson { event, with_previous: self.with_previous };
+        let data = EventJson { event, with_previous: self.with_previous, encoding: self.encoding };
         let data = serde_json::to_string(&data).expect("our types have string keys");
         sse::Event::default().id(event.id.to_string()).event(kind).data(data)
     }

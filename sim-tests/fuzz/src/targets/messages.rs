@@ -4,6 +4,7 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
+use kv_client::json::ValueEncoding;
 use kv_client::json::transaction_result::ResultJson;
 use kv_service::codec::{decode_request, decode_result, encode_request, encode_result};
 use kv_service::frame::{read_answer, read_request, take_frame};
@@ -69,7 +70,8 @@ pub fn results(input: &[u8]) -> bool {
     let Ok(result) = decode_result(&Bytes::copy_from_slice(input)) else { return false };
     assert_eq!(decode_result(&encode_result(&result).to_bytes()).as_ref(), Ok(&result));
     if let Ok(Answer::Transaction(result)) = &result {
-        serde_json::to_string(&ResultJson(result)).expect("the result converts to JSON");
+        serde_json::to_string(&ResultJson(result, ValueEncoding::Text))
+            .expect("the result converts to JSON");
     }
     true
 }
