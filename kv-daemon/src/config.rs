@@ -72,7 +72,7 @@ pub struct Flags {
 
     /// Read settings from this JSON file, with the names of flags. Flags and environment variables
     /// take precedence
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, visible_alias = "config", value_name = "FILE")]
     pub config_path: Option<PathBuf>,
 
     /// Read environment variables from this file
@@ -169,6 +169,10 @@ pub struct Flags {
     /// Check the settings, print a summary, and exit
     #[arg(long, env = "KV_CHECK")]
     pub check: bool,
+
+    /// Print the resulting settings as JSON, and exit
+    #[arg(long, env = "KV_PRINT_CONFIG")]
+    pub print_config: bool,
 }
 
 /// The format of the log.

@@ -25,7 +25,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
             None => (text.as_str(), None),
         };
         let read = match name {
-            "--config-path" => read_json,
+            "--config-path" | "--config" => read_json,
             "--env-file" => read_env,
             _ => {
                 given.push(argument);
@@ -163,7 +163,7 @@ mod tests {
                 "::1"
             ]
         );
-        let all = expanded(json, "--config-path", &["--port", "7"]).unwrap();
+        let all = expanded(json, "--config", &["--port", "7"]).unwrap();
         assert_eq!(all, ["kv-daemon", "--id=n1", "--peers=a:1,b:2", "--port", "7"]);
         // Regression: `-p` did not override the file's port, so clap got the flag twice and failed.
         for port in [&["-p", "7"][..], &["-p7"]] {

@@ -70,6 +70,10 @@ fn start(
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
     let check = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
+    if config.flags.print_config {
+        let _ = writeln!(std::io::stdout(), "{:#}", config.to_json());
+        return Ok(());
+    }
     if check {
         check_files(&config)?;
         let _ = writeln!(std::io::stdout(), "{}", config.describe());

@@ -100,7 +100,7 @@ pub struct GlobalArgs {
 
     /// Output format [default: table on a terminal, otherwise plain]
     #[arg(long, value_enum, global = true)]
-    pub format: Option<Format>,
+    pub format: Option<FormatArg>,
 
     /// How long a request may take, including retries
     #[arg(long, default_value = "5s", value_parser = parse_duration, global = true)]
@@ -119,14 +119,24 @@ pub struct GlobalArgs {
     pub verbose: bool,
 }
 
-/// Output format.
+/// The values of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub enum FormatArg {
     /// One line for each item, with fields separated by tabs
     Plain,
     /// One JSON document with stable field names
     Json,
     /// Aligned columns with headings
+    Table,
+    /// For `kv list`: one JSON object per line. For other commands: the same as json
+    Ndjson,
+}
+
+/// The output formats that every command supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    Plain,
+    Json,
     Table,
 }
 
@@ -207,9 +217,14 @@ pub enum Command {
     /// Make tokens for clients
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Choose which member leads
-    #[command(subcommand)]
-    Leader(LeaderCommand),
+    /// Show or choose which member leads
+    Leader {
+        /// Without a command, the leader is shown.
+        #[command(subcommand)]
+        command: Option<LeaderCommand>,
+    },
+    /// Make a node take a snapshot now and compact its log
+    Snapshot,
     /// Make a new cluster from the remaining data when a majority of the nodes is lost for good
     Recover(RecoverArgs),
     /// Run clusters on this machine, for testing

@@ -123,7 +123,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut table = Table::new(headings);
     let mut out = output::stdout();
     let (mut count, mut more) = (0u64, true);
-    if session.format == Format::Json {
+    if session.format == Format::Json && !session.json_lines {
         write!(out, "{{\"items\":[")?;
     }
     while more && 0 < left {
@@ -134,6 +134,10 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         more = page.more;
         for item in page.items {
             match session.format {
+                Format::Json if session.json_lines => {
+                    let shown = fields(&item.key, &item.record, !args.keys);
+                    writeln!(out, "{}", Value::Object(shown))?;
+                }
                 Format::Json => {
                     let comma = if count == 0 { "\n" } else { ",\n" };
                     let shown = fields(&item.key, &item.record, !args.keys);
@@ -150,6 +154,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         }
     }
     match session.format {
+        Format::Json if session.json_lines => {}
         Format::Json => writeln!(out, "\n],\"count\":{count},\"more\":{more}}}")?,
         Format::Plain => {}
         Format::Table => table.write_columns(&mut out)?,

@@ -175,7 +175,8 @@ fn run_with_session(args: Args, server: Server) -> Result<(), CliError> {
             Command::ClusterStatus => cluster::status(&session).await,
             Command::Carp(command) => shard_map::run(&session, command).await,
             Command::Member(command) => member::run(&session, command).await,
-            Command::Leader(command) => member::leader(&session, command).await,
+            Command::Leader { command } => member::leader(&session, command).await,
+            Command::Snapshot => member::snapshot(&session).await,
             Command::Token(command) => token::run(command),
             Command::Recover(args) => {
                 recover::run(&session, args, server.read_stopped_cluster).await

@@ -1,10 +1,11 @@
-//! `kv member` and `kv leader`: the members of one cluster, and which of them leads.
+//! `kv member`, `kv leader` and `kv snapshot`: the members of one cluster, which of them leads, and
+//! the snapshot of one member.
 
-use kv_client::Error;
+use kv_client::{Error, ServerUrl};
 use serde_json::{Value, json};
 
 use crate::args::{LeaderCommand, MemberCommand};
-use crate::cluster::{check_status, leader_status};
+use crate::cluster::{ask_in_turn, check_status, get_json, leader_status};
 use crate::exit::{CliError, UNHEALTHY, UNKNOWN};
 use crate::output::{self, Table, field};
 use crate::session::Session;
@@ -38,8 +39,8 @@ pub async fn run(session: &Session, command: MemberCommand) -> Result<(), CliErr
 }
 
 /// `kv leader`.
-pub async fn leader(session: &Session, command: LeaderCommand) -> Result<(), CliError> {
-    let LeaderCommand::Transfer { to } = command;
+pub async fn leader(session: &Session, command: Option<LeaderCommand>) -> Result<(), CliError> {
+    let Some(LeaderCommand::Transfer { to }) = command else { return show_leader(session).await };
     let leader = session.client.transfer_leadership(to.as_deref()).await;
     let leader = leader.map_err(|error| match error {
         Error::OutcomeUnknown(why) => {
@@ -51,6 +52,29 @@ pub async fn leader(session: &Session, command: LeaderCommand) -> Result<(), Cli
     let state = if leader.changed { "leads now" } else { "already leads" };
     session.note(format!("{} {state}", leader.id));
     Ok(())
+}
+
+/// `kv snapshot`.
+pub async fn snapshot(session: &Session) -> Result<(), CliError> {
+    let taken = session.client.take_snapshot().await.map_err(|error| match error {
+        Error::OutcomeUnknown(why) => {
+            let advice = "the node may still be writing the snapshot; --timeout allows more time";
+            CliError::new(UNKNOWN, format!("{why}; {advice}"))
+        }
+        other => other.into(),
+    })?;
+    let mut table = Table::new(&[">index", ">bytes", ">took ms"]);
+    table.row(["index", "bytes", "took_ms"].map(|name| field(&taken[name])));
+    Ok(output::print_data(session.format, &table, &taken)?)
+}
+
+async fn show_leader(session: &Session) -> Result<(), CliError> {
+    let client = &session.client;
+    let ask = async |server: &ServerUrl| get_json(client, server, "/cluster/leader").await;
+    let leader = ask_in_turn(&client.settings().servers, ask).await.map_err(CliError::no_server)?;
+    let mut table = Table::new(&["leader", "url", ">term"]);
+    table.row(["id", "url", "term"].map(|name| field(&leader[name])));
+    Ok(output::print_data(session.format, &table, &leader)?)
 }
 
 async fn list(session: &Session) -> Result<(), CliError> {

@@ -9,7 +9,7 @@ use kv_client::tls::{CertificateFiles, ClientTls, HTTP, TlsFiles};
 use kv_client::{Client, Exchange, ServerUrl, Settings};
 use kv_service::request::ReadLevel;
 
-use crate::args::{Consistency, Format, GlobalArgs, Protocol};
+use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
 use crate::dev;
 use crate::exit::CliError;
 
@@ -18,6 +18,8 @@ pub struct Session {
     /// The client, for the servers given on the command line or the default ones.
     pub client: Client,
     pub format: Format,
+    /// Whether a list in JSON is printed as one object per line instead of as one document.
+    pub json_lines: bool,
     /// Whether reads may return outdated data.
     pub read_level: ReadLevel,
     pub quiet: bool,
@@ -62,11 +64,16 @@ impl Session {
         if global.verbose {
             settings.observer = Some(Arc::new(print_exchange));
         }
-        let on_terminal = io::stdout().is_terminal();
-        let format = if on_terminal { Format::Table } else { Format::Plain };
+        let format = match global.format {
+            Some(FormatArg::Json | FormatArg::Ndjson) => Format::Json,
+            Some(FormatArg::Table) => Format::Table,
+            None if io::stdout().is_terminal() => Format::Table,
+            Some(FormatArg::Plain) | None => Format::Plain,
+        };
         Ok(Session {
             client: Client::new(settings),
-            format: global.format.unwrap_or(format),
+            format,
+            json_lines: global.format == Some(FormatArg::Ndjson),
             read_level: match global.consistency {
                 Consistency::Linearizable => ReadLevel::Linearizable,
                 Consistency::Stale => ReadLevel::Stale { max_stale: None },

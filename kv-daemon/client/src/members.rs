@@ -1,6 +1,6 @@
 //! Changes the membership of the cluster that `Settings::servers` belong to. Any node accepts these
 //! requests, and the leader decides. Unlike other requests, membership requests never go to another
-//! cluster of the shard map.
+//! cluster of the shard map. The same holds for the request that makes a node take a snapshot.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -33,7 +33,9 @@ impl Client {
     pub async fn add_member(&self, name: &str, address: &str, votes: bool) -> Result<Value, Error> {
         let body =
             json!(AddRequest { address: address.into(), id: Some(name.into()), voter: votes });
-        parse_json(&self.change_members(Method::POST, "/cluster/nodes?wait", Some(&body)).await?)
+        parse_json(
+            &self.send_to_first_server(Method::POST, "/cluster/nodes?wait", Some(&body)).await?,
+        )
     }
 
     /// Makes a read replica a voter.
@@ -43,7 +45,7 @@ impl Client {
     pub async fn promote_member(&self, name: &str) -> Result<Value, Error> {
         let target = format!("{}?wait", member_path(name));
         let body = json!(UpdateRequest { address: None, voter: Some(true) });
-        parse_json(&self.change_members(Method::PATCH, &target, Some(&body)).await?)
+        parse_json(&self.send_to_first_server(Method::PATCH, &target, Some(&body)).await?)
     }
 
     /// Removes a member. Returns true if the removal is complete, false if it is still in progress.
@@ -52,7 +54,7 @@ impl Client {
     /// As [`Client::add_member`]. Removing a member that does not exist is an error too.
     pub async fn remove_member(&self, name: &str) -> Result<bool, Error> {
         let target = format!("{}?existing", member_path(name));
-        let reply = self.change_members(Method::DELETE, &target, None).await?;
+        let reply = self.send_to_first_server(Method::DELETE, &target, None).await?;
         Ok(reply.status.as_u16() == 204)
     }
 
@@ -63,11 +65,20 @@ impl Client {
     /// As [`Client::add_member`].
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<NewLeader, Error> {
         let body = json!(TransferRequest { id: to.map(str::to_owned) });
-        parse_json(&self.change_members(Method::POST, "/cluster/leader", Some(&body)).await?)
+        parse_json(&self.send_to_first_server(Method::POST, "/cluster/leader", Some(&body)).await?)
+    }
+
+    /// Makes the first configured server that can be reached take a snapshot and compact its log.
+    /// Returns `{"index","bytes","took_ms"}`.
+    ///
+    /// # Errors
+    /// After [`Error::OutcomeUnknown`], the server may still be writing the snapshot.
+    pub async fn take_snapshot(&self) -> Result<Value, Error> {
+        parse_json(&self.send_to_first_server(Method::POST, "/cluster/snapshot", None).await?)
     }
 
     /// Sends the request to the first configured server that can be reached.
-    async fn change_members(
+    async fn send_to_first_server(
         &self,
         method: Method,
         target: &str,

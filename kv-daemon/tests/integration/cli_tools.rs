@@ -1,11 +1,13 @@
-//! `kv check`, `doctor`, `debug`, `shell`, `completions` and `man`.
+//! `kv check`, `doctor`, `debug`, `leader`, `snapshot`, `shell`, `completions` and `man`, lists as
+//! lines of JSON, and the settings that `kv serve` prints.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::kv::{command, kv, kv_output};
 use crate::support::one_node::OneNode;
+use crate::support::wait_until;
 
 #[test]
 fn replicas_are_compared_and_troubles_found() {
@@ -40,6 +42,7 @@ fn replicas_are_compared_and_troubles_found() {
     let log = kv(&["debug", "log", &dir]);
     assert!(log.text().contains("no-op of a new leader"), "{log:?}");
     assert!(log.text().contains("Put { key: b\"a\", value: b\"1\" }"), "{log:?}");
+    assert_eq!(kv(&["debug", "wal", &dir]).text(), log.text());
     let keys = kv(&["debug", "keys", &dir]).json();
     assert_eq!((&keys["key"], &keys["value"]), (&json!("a"), &json!("1")));
     for what in ["log", "keys"] {
@@ -84,4 +87,38 @@ fn completions_and_manual_pages_are_made() {
     let path = dir.path().join("man");
     assert_eq!(kv(&["man", path.to_str().unwrap()]).code, Some(0));
     assert!(std::fs::read_to_string(path.join("kv-put.1")).unwrap().contains("Write a value"));
+}
+
+#[test]
+fn the_leader_is_shown_and_a_snapshot_is_taken() {
+    let node = OneNode::start("");
+    let port = node.port().to_string();
+    node.put("/kv/a", b"1");
+    let leader = kv(&["-p", &port, "leader"]);
+    assert!(leader.text().starts_with("node1\thttp://127.0.0.1:"), "{leader:?}");
+    let taken = kv(&["-p", &port, "snapshot", "--format", "json"]).json();
+    assert!(0 < taken["bytes"].as_u64().unwrap(), "{taken}");
+    wait_until("the node reports the snapshot", || {
+        node.get("/cluster/status").json()["snapshot_index"] == taken["index"]
+    });
+}
+
+#[test]
+fn a_list_is_printed_as_lines_of_json() {
+    let node = OneNode::start("");
+    node.put("/kv/a", b"1");
+    node.put("/kv/b", b"2");
+    let listed = kv(&["-p", &node.port().to_string(), "list", "--format", "ndjson"]);
+    let value = |line| serde_json::from_str::<Value>(line).unwrap()["value"].clone();
+    assert_eq!(listed.text().lines().map(value).collect::<Vec<_>>(), ["1", "2"]);
+}
+
+#[test]
+fn the_settings_of_a_file_and_of_flags_are_printed() {
+    let printed =
+        kv(&["serve", "--config", "conf/standalone.json", "--quota=2MiB", "--print-config"]);
+    let file: Value = serde_json::from_str(include_str!("../../conf/standalone.json")).unwrap();
+    assert_eq!(printed.code, Some(0), "{printed:?}");
+    assert_eq!(printed.json()["id"].as_str(), Some(file["id"].as_str().unwrap()));
+    assert_eq!(printed.json()["quota"], 2 << 20);
 }

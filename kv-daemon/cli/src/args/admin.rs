@@ -84,6 +84,7 @@ pub enum CheckCommand {
 )]
 pub enum DebugCommand {
     /// Show the log of a stopped node
+    #[command(visible_alias = "wal")]
     Log {
         /// Its data directory
         dir: PathBuf,

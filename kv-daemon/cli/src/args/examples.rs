@@ -2,7 +2,8 @@
 
 use clap::Command;
 
-const EXAMPLES: [(&str, &str); 20] = [
+/// The names that lead to a command, separated by spaces, and the examples of that command.
+const EXAMPLES: &[(&str, &str)] = &[
     ("put", "kv put color blue\n    kv put color red --if-rev 7\n    kv put session 1 --ttl 30s"),
     ("get", "kv get color"),
     ("delete", "kv delete color\n    kv delete old/ --prefix"),
@@ -19,19 +20,64 @@ const EXAMPLES: [(&str, &str); 20] = [
     ("health", "kv health --format json"),
     ("cluster-status", "kv -p 8001 cluster-status"),
     ("member", "kv member add node4 db4.example:8001"),
-    ("leader", "kv leader transfer node2"),
+    ("leader", "kv leader\n    kv leader transfer node2"),
+    ("snapshot", "kv -p 8001 snapshot --timeout 1m"),
     ("recover", "kv recover data/node1 data/node2"),
     ("dev", "kv dev up --clusters 3"),
     ("serve", "kv serve --id node1 --port 8001"),
+    ("lease grant", "kv lease grant 30s"),
+    ("lease keepalive", "kv lease keepalive 7"),
+    ("lease show", "kv lease show 7"),
+    ("lease revoke", "kv lease revoke 7"),
+    ("lease list", "kv lease list"),
+    ("backup verify", "kv backup verify all.backup"),
+    ("carp show", "kv carp show"),
+    ("carp route", "kv carp route color"),
+    ("carp plan", "kv carp plan drain c --out carp.json"),
+    ("carp plan add", "kv carp plan add c --url http://c1.example:8001"),
+    ("carp plan drain", "kv carp plan drain c"),
+    ("carp plan remove", "kv carp plan remove c"),
+    ("carp plan weight", "kv carp plan weight c 2"),
+    ("carp apply", "kv carp apply carp.json"),
+    ("carp stats", "kv carp stats --top 10"),
+    ("carp check", "kv carp check"),
+    ("carp distribution", "kv carp distribution"),
+    ("carp new", "kv carp new --member a=http://a1:8001 --member b=http://b1:8001"),
+    ("carp draft", "kv carp draft hash color"),
+    ("carp draft hash", "kv carp draft hash color --member a"),
+    ("carp draft route", "kv carp draft route color --member a --member b=2"),
+    ("carp draft table", "kv carp draft table --member a1:8001 --member b1:8001=2"),
+    ("check consistency", "kv check consistency"),
+    ("check perf", "kv check perf"),
+    ("debug log", "kv debug log data/node1"),
+    ("debug keys", "kv debug keys data/node1"),
+    ("member list", "kv member list"),
+    ("member add", "kv member add node4 db4.example:8001 --learner"),
+    ("member promote", "kv member promote node4"),
+    ("member remove", "kv member remove node4"),
+    ("token new", "kv token new web --role write --prefix app/"),
+    ("leader transfer", "kv leader transfer node2"),
+    ("dev up", "kv dev up --clusters 3 --detach"),
+    ("dev down", "kv dev down"),
+    ("dev status", "kv dev status"),
+    ("dev certs", "kv dev certs certs db1.example db2.example"),
 ];
 
 /// Appends each entry of `EXAMPLES` to the help of its subcommand.
 pub fn add(mut command: Command) -> Command {
-    for (name, example) in EXAMPLES {
-        command = command
-            .mut_subcommand(name, |command| command.after_help(format!("Example:\n    {example}")));
+    for (path, example) in EXAMPLES {
+        let names: Vec<&str> = path.split(' ').collect();
+        command = with_example(command, &names, example);
     }
     command
+}
+
+/// Adds the example to the subcommand that `names` lead to.
+fn with_example(command: Command, names: &[&str], example: &str) -> Command {
+    match names.split_first() {
+        Some((name, rest)) => command.mut_subcommand(name, |it| with_example(it, rest, example)),
+        None => command.after_help(format!("Example:\n    {example}")),
+    }
 }
 
 #[cfg(test)]
@@ -43,9 +89,21 @@ mod tests {
 
     #[test]
     fn every_command_has_an_example() {
-        for command in add(Args::command()).get_subcommands() {
-            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            assert!(help.contains("Example"), "{}", command.get_name());
+        fn check(parent: &Command) {
+            for command in parent.get_subcommands() {
+                let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(help.contains("Example"), "{} {}", parent.get_name(), command.get_name());
+                check(command);
+            }
+        }
+        check(&add(Args::command()));
+    }
+
+    #[test]
+    fn the_examples_of_nested_commands_are_valid() {
+        for (_, example) in EXAMPLES.iter().filter(|(path, _)| path.contains(' ')) {
+            let parsed = Args::command().try_get_matches_from(example.split(' '));
+            assert!(parsed.is_ok(), "{example}: {parsed:?}");
         }
     }
 }
