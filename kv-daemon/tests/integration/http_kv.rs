@@ -432,9 +432,9 @@ fn a_follower_redirects_a_write_only_on_request() {
     let (follower, port) = (cluster.others(leader)[0], cluster.ports()[leader]);
     assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);
     for request in [
-        Request::put("/kv/a%20b?redirect&ttl=1h", b"2"),
-        Request::put("/kv/a%20b", b"2").with(&["Prefer: return=minimal, redirect"]),
-        Request::new("DELETE", "/api/v1/kv/a%20b?redirect"),
+        Request::put("/kv/a%20b?redirect&timeout=9s", b"2"),
+        Request::put("/kv/a%20b?timeout=9s", b"2").with(&["Prefer: return=minimal, redirect"]),
+        Request::new("DELETE", "/api/v1/kv/a%20b?redirect&timeout=9s"),
     ] {
         let response = cluster.call(follower, &request);
         let location = format!("http://127.0.0.1:{port}{}", request.target);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::Either;
 use serde_json::{Map, json};
 use warp::http::header::{ACCEPT, ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
@@ -123,10 +124,12 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let expiry = expiry(&mut context)?;
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
-    let body = match context.encoding {
-        ValueEncoding::Text => context.body(context.node.value_bytes_max).await?,
-        ValueEncoding::Base64 => Box::pin(api_v1::read_value(&mut context, &key)).await?,
+    // Both cases share one `await`. With two, `condition` would make the whole future larger.
+    let read = match context.encoding {
+        ValueEncoding::Text => Either::Left(context.body(context.node.value_bytes_max)),
+        ValueEncoding::Base64 => Either::Right(Box::pin(api_v1::read_value(&mut context, &key))),
     };
+    let body = read.await?;
 
     let request = Request::Put { key: key.clone(), value: body.bytes.clone(), condition };
     if with_previous || expiry != Expiry::Never {
