@@ -20,8 +20,8 @@ pub use crate::preflight::join_address;
 use crate::preflight::{check_reach, listens_locally, own_address};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use kv_service::units::{format_size, parse_duration, parse_size};
-use raft_core::bootstrap::PeerSpec;
 use raft_core::bootstrap::address::split_address;
+use raft_core::bootstrap::{PeerSpec, listen_time};
 
 /// The start of `--help`: the three examples of the README.
 const EXAMPLES: &str = "\
@@ -326,8 +326,7 @@ impl Config {
     /// How long a new node listens before it forms a cluster. If its former cluster has no leader,
     /// the members contact this node only to ask for votes: once in up to two election timeouts.
     pub fn form_after(&self) -> Duration {
-        let called_within = self.flags.election_timeout * 2 + Duration::from_millis(700);
-        self.flags.form_after.unwrap_or(called_within)
+        self.flags.form_after.unwrap_or(listen_time(self.flags.election_timeout))
     }
 
     /// The memory for keys and values, in bytes.

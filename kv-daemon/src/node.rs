@@ -27,7 +27,9 @@ use kv_service::call::{Call, Forwarded, Input, Limits, Phase, Step, View};
 use kv_service::quota::{needs_room, written_bytes};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec};
+use raft_core::bootstrap::{
+    BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec, identities_of,
+};
 
 /// How often the commit index is recorded, to check whether this node applies commits within
 /// [`APPLIED_WITHIN`].
@@ -269,15 +271,7 @@ impl KvNode {
             return self.hello_as(me.clone(), fresh, vec![me], configured_peers);
         };
         let status = self.serving().map(|serving| serving.handle.status());
-        // Only the committed members: a node that finds itself here joins the cluster for good.
-        let members = status.iter().flat_map(|status| status.core.committed_membership.members());
-        let set = members
-            .map(|(node_id, member)| Identity {
-                node_id,
-                name: member.name.clone(),
-                address: member.address.clone(),
-            })
-            .collect();
+        let set = status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
         self.hello_as(me, NodeState::Formed { cluster }, set, configured_peers)
     }
 

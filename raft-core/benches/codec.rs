@@ -1,4 +1,4 @@
-//! The cost of encoding messages: `cargo bench -p raft-core --bench codec`.
+//! The cost of encoding messages: `cargo bench -p raft-kv-core --bench codec`.
 //!
 //! An append with a batch of entries is encoded as a frame (head, payloads, CRC) and decoded.
 //! Decoding verifies the frame and copies each payload once into its own buffer.

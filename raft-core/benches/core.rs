@@ -1,4 +1,4 @@
-//! The cost of a proposal in the core: `cargo bench -p raft-core --bench core`.
+//! The cost of a proposal in the core: `cargo bench -p raft-kv-core --bench core`.
 //!
 //! Three nodes run in one thread, without disks or sockets: logs are in memory, and messages are
 //! moved, not serialized. A round proposes a batch to the leader and delivers messages until all

@@ -1,4 +1,4 @@
-//! What encryption costs: `cargo bench -p raft-core --features encryption --bench encryption`.
+//! What encryption costs: `cargo bench -p raft-kv-core --features encryption --bench encryption`.
 //!
 //! The benchmarks write into, and read from, a file in the target directory that was filled with
 //! zeroes before, as a segment of the log is. `write` does not sync, so it shows the time of the

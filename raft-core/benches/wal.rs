@@ -1,4 +1,4 @@
-//! The cost of durability: `cargo bench -p raft-core --bench wal`.
+//! The cost of durability: `cargo bench -p raft-kv-core --bench wal`.
 //!
 //! The benchmarks write and sync real files in the target directory. `append` writes a group of
 //! entries as a node does: one batch with one sync. `bare_sync` writes about as many bytes into an

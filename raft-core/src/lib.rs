@@ -1,56 +1,18 @@
-//! A hand-written Raft to embed: a pure consensus core, a write-ahead log, snapshots, and a small
-//! node that runs them on threads. No async runtime, no network library, no build script.
+#![doc = include_str!("../README.md")]
 //!
-//! # A durable state machine in a few lines
+//! ## Where to look
 //!
-//! You implement the state machine: how it applies a command, and how its state is written to a
-//! snapshot and restored from one, piece by piece. A single node is a durable log with group
-//! commit; with a [`transport`] it is replicated.
+//! | for | see |
+//! |---|---|
+//! | your state machine | [`TypedState`](typed::TypedState); for a large state [`StateMachine`](state_machine::StateMachine) |
+//! | starting a node | [`Node::open`](node::Node::open), [`Node::open_member`](node::Node::open_member), [`MemberOptions`](node::MemberOptions) |
+//! | using it | [`Handle::submit`](node::Handle::submit), [`Handle::read`](node::Handle::read), [`Handle::status`](node::Handle::status), [`Handle::events`](node::Handle::events) |
+//! | the network | [`TcpTransport`](transport::TcpTransport), [`InMemoryNetwork`](transport::InMemoryNetwork), or [your own](transport) |
+//! | tests under crashes and partitions | `simulate` in the crate `sim-tests`, in the same repository |
 //!
-//! ```
-//! use bytes::Bytes;
-//! use raft_core::node::Node;
-//! use raft_core::proposals::Outcome;
-//! use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
-//! use raft_core::types::LogPosition;
+//! The other modules are what a node is made of. Most programs never need them.
 //!
-//! #[derive(Default)]
-//! struct Words(Vec<Bytes>);
-//!
-//! impl StateMachine for Words {
-//!     type Reply = usize;
-//!     fn apply(&mut self, _at: LogPosition, word: &Bytes) -> usize {
-//!         self.0.push(word.clone());
-//!         self.0.len()
-//!     }
-//!     fn snapshot(&self) -> Box<dyn SnapshotSource> {
-//!         Box::new(self.0.clone().into_iter())
-//!     }
-//!     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
-//!         match step {
-//!             Restore::Begin => self.0.clear(),
-//!             Restore::Piece(word) => self.0.push(word),
-//!             Restore::End => {}
-//!         }
-//!         Ok(())
-//!     }
-//! }
-//!
-//! # let dir = tempfile::tempdir()?;
-//! let node = Node::open(dir.path(), Words::default())?;
-//! match node.propose(Bytes::from_static(b"hello"), None).wait() {
-//!     // Synced on a majority, which is this one node.
-//!     Outcome::Applied { reply, .. } => assert_eq!(reply, 1),
-//!     // The outcome says whether the command was certainly not applied, or may still be.
-//!     other => panic!("{other:?}"),
-//! }
-//! // Linearizable, on any node of the cluster.
-//! assert_eq!(node.read(|words| words.0.len()).wait(), Ok(1));
-//! node.stop()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! # The data path
+//! ## The data path
 //!
 //! ```text
 //! Handle::propose -> inbox -> Replica::step -> Raft::step(now, event)
@@ -67,7 +29,7 @@
 //!
 //! `docs/architecture.md` lists the layers of these modules, and what each of them never uses.
 //!
-//! # Driving it yourself
+//! ## Driving it yourself
 //!
 //! A [`node`] runs a [`replica::Replica`] on threads. A simulator, or a program with a threading
 //! model of its own, can drive the replica directly. This is the complete loop, with a disk that
@@ -143,10 +105,12 @@ pub mod log_writer;
 pub mod membership;
 pub mod message;
 pub mod node;
+pub mod prelude;
 pub mod proposals;
 pub mod replica;
 pub mod state_machine;
 pub mod storage;
 pub mod transport;
+pub mod typed;
 pub mod types;
 pub mod write;

@@ -1,6 +1,9 @@
 //! The interface that users of the library implement: the replicated state machine.
 //!
-//! It has three methods. Replicas that apply the same commands in the same order must reach the
+//! A state that fits into memory twice is easier to write as a
+//! [`TypedState`](crate::typed::TypedState).
+//!
+//! It has three required methods. Replicas that apply the same commands in the same order must reach the
 //! same state, so `apply` must not use a clock, a random source or anything else outside the state.
 //! It cannot fail either: if the condition of a command does not hold, the reply says so, and a
 //! broken disk stops the whole node.
@@ -16,7 +19,40 @@ use crate::types::LogPosition;
 /// sending one never causes a long pause. The state machine has to split larger values.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// The replicated state.
+/// The replicated state, with commands as bytes and snapshots in pieces.
+///
+/// ```
+/// use raft_core::prelude::*;
+///
+/// #[derive(Default)]
+/// struct Words(Vec<Bytes>);
+///
+/// impl StateMachine for Words {
+///     type Reply = usize;
+///     fn apply(&mut self, _at: LogPosition, word: &Bytes) -> usize {
+///         if (1..=100).contains(&word.len()) {
+///             self.0.push(word.clone());
+///         }
+///         self.0.len()
+///     }
+///     fn snapshot(&self) -> Box<dyn SnapshotSource> {
+///         Box::new(self.0.clone().into_iter())
+///     }
+///     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+///         match step {
+///             Restore::Begin => self.0.clear(),
+///             Restore::Piece(word) => self.0.push(word),
+///             Restore::End => {}
+///         }
+///         Ok(())
+///     }
+/// }
+///
+/// # let dir = tempfile::tempdir()?;
+/// let node = Node::open(dir.path(), Words::default())?;
+/// assert_eq!(node.submit_bytes("hello").wait()?, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait StateMachine: Send + 'static {
     /// What the proposer of a command receives.
     type Reply: Send + 'static;
@@ -33,6 +69,13 @@ pub trait StateMachine: Send + 'static {
     /// was taken. If the process dies before that, the next start begins again with
     /// [`Restore::Begin`].
     fn restore(&mut self, step: Restore) -> Result<(), Malformed>;
+
+    /// Why this state machine cannot continue, for example after a command that only a newer
+    /// version of the program understands. A [`Node`](crate::node::Node) asks after the other
+    /// methods, and then fails: it answers nothing from this state, and writes no snapshot of it.
+    fn failure(&self) -> Option<&Malformed> {
+        None
+    }
 }
 
 /// Returns a snapshot in pieces of 1 to [`PIECE_BYTES_MAX`] bytes; `None` is the end.
@@ -60,7 +103,7 @@ pub enum Restore {
 }
 
 /// Bytes that cannot be decoded. The text says what was expected and what was found.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Malformed(pub String);
 
 impl Malformed {

@@ -27,6 +27,7 @@ const LAYERS: [Layers; 3] = [
             ("config", 1),
             ("codec", 1),
             ("state_machine", 1),
+            ("typed", 1),
             ("consensus", 2),
             ("storage", 2),
             ("replica", 3),
@@ -34,6 +35,7 @@ const LAYERS: [Layers; 3] = [
             ("proposals", 3),
             ("transport", 4),
             ("node", 4),
+            ("prelude", 5),
             ("lib", 5),
         ],
         independent: &[("consensus", "storage")],
@@ -83,6 +85,7 @@ const LAYERS: [Layers; 3] = [
             ("checkers", 6),
             ("world", 7),
             ("run", 8),
+            ("typed", 9),
             ("kv", 9),
             ("lib", 10),
             ("main", 10),
@@ -105,7 +108,7 @@ const NOT_DETERMINISTIC: &[&str] = &[
 ];
 
 /// Names that must not appear in the code of a part of the project.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 20] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
     ("raft-core/src/types", NOT_DETERMINISTIC),
     ("raft-core/src/membership", NOT_DETERMINISTIC),
     ("raft-core/src/buffer", NOT_DETERMINISTIC),
@@ -114,6 +117,7 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 20] = [
     ("raft-core/src/config", NOT_DETERMINISTIC),
     ("raft-core/src/codec", NOT_DETERMINISTIC),
     ("raft-core/src/state_machine", NOT_DETERMINISTIC),
+    ("raft-core/src/typed", NOT_DETERMINISTIC),
     // It parses addresses with `std::net`.
     ("raft-core/src/bootstrap", &["std::fs", "std::thread", "Instant", "SystemTime", "HashMap"]),
     ("raft-core/src/consensus", NOT_DETERMINISTIC),
@@ -223,7 +227,7 @@ fn the_simulator_is_built_without_tokio_and_warp() {
         .expect("cargo runs");
     assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
     let tree = String::from_utf8_lossy(&tree.stdout).into_owned();
-    assert!(tree.contains("raft-core "), "{tree}");
+    assert!(tree.contains("raft-kv-core "), "{tree}");
     for name in ["tokio ", "warp ", "hyper "] {
         assert!(!tree.lines().any(|line| line.starts_with(name)), "sim-tests depends on {name}");
     }

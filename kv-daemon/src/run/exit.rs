@@ -39,9 +39,7 @@ pub(super) fn open_exit(error: &OpenError) -> Exit {
         OpenError::Storage(error) => storage_exit(error),
         OpenError::Failed(failure) => failure_exit(failure),
         OpenError::Config(_) => Exit::usage(error.to_string()),
-        OpenError::NotFormed | OpenError::NotAlone(_) | OpenError::Thread(_) => {
-            Exit::other(error.to_string())
-        }
+        _ => Exit::other(error.to_string()),
     }
 }
 
@@ -69,7 +67,7 @@ pub(super) fn failure_exit(failure: &NodeFailure) -> Exit {
         NodeFailure::Storage(error) if error.is_damage() => DAMAGE,
         NodeFailure::Storage(_) => 15,
         // The checksums of the snapshot are right, so another version has written it.
-        NodeFailure::Restore(_) => 14,
+        NodeFailure::Restore(_) | NodeFailure::State(_) => 14,
         NodeFailure::Panicked { .. } => 101,
     };
     Exit { code, message: failure.to_string() }

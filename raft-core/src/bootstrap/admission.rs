@@ -1,5 +1,6 @@
 //! Whether a leader adds a node to its cluster, and as what. The leader asks the node itself who it
-//! is, at the address that was named, so nobody can be added who is not there.
+//! is, at the address that was named, so nobody can be added who is not there. Also whether it
+//! removes one.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub fn admit(
     {
         return Err(format!(
             "node {identity} belongs to another cluster, {other}: to add it here, start it with an empty \
-             data directory and --join"
+             data directory, and let it join"
         ));
     }
     let member = Member { name: identity.name.clone(), address: identity.address.clone() };
@@ -74,6 +75,39 @@ pub fn admit(
         Some(LearnerGoal::Reader | LearnerGoal::Voter) | None => old,
     };
     Ok((member, LearnerGoal::Replacement(lost)))
+}
+
+/// Too few of the voters that would remain after a removal have answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissingMajority {
+    /// How many voters would remain.
+    pub voters: usize,
+    /// How many of them are needed to decide.
+    pub needed: usize,
+    /// How many of them have answered.
+    pub reached: usize,
+}
+
+/// Checks that a majority of the remaining voters has answered the leader since it was asked to
+/// remove `leaving`. For Raft, a voter that died a moment ago still counts as reachable, so without
+/// this check the cluster could lose its majority.
+pub fn check_removal(
+    membership: &Membership,
+    leaving: NodeId,
+    has_answered: impl Fn(NodeId) -> bool,
+) -> Result<(), MissingMajority> {
+    let staying: Vec<&NodeId> = membership.voters().iter().filter(|id| **id != leaving).collect();
+    let majority = staying.len() / 2 + 1;
+    let (staying, needed) = match staying.is_empty() {
+        // Learners take over from the last voter.
+        true => (membership.learners().keys().collect(), 1),
+        false => (staying, majority),
+    };
+    let reached = staying.iter().filter(|id| has_answered(***id)).count();
+    match needed <= reached || staying.is_empty() || !membership.is_voter(leaving) {
+        true => Ok(()),
+        false => Err(MissingMajority { voters: staying.len(), needed, reached }),
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::rounds::Bootstrap;
-use super::{Hello, Identity, NodeState, PROTOCOL};
+use super::{Hello, Identity, NodeState, PROTOCOL, Wording};
 
 /// A mistake in the configuration that an operator has to correct before a cluster can form.
 pub(super) fn obstacle(bootstrap: &Bootstrap) -> Option<String> {
@@ -22,8 +22,9 @@ pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
         let reason = has_cluster.or_else(|| obstacle(bootstrap)).unwrap_or_else(|| {
             format!(
                 "no member that has its data answers at {}: start the others, or if a majority has lost \
-                 its data for good, see kv recover",
-                addresses(bootstrap)
+                 its data for good, see {}",
+                addresses(bootstrap),
+                bootstrap.wording.recover
             )
         });
         return format!(
@@ -61,12 +62,11 @@ fn peer_has_a_cluster(bootstrap: &Bootstrap) -> Option<String> {
         true => String::new(),
         false => format!(" with the members {}", listed(&hello.set)),
     };
-    let me = bootstrap.me();
+    let how = (bootstrap.wording.add)(bootstrap.me(), &hello.identity.address);
     Some(format!(
         "{} already belongs to cluster {cluster}{members}, and this node's data \
-         directory is new: to add it, run `kv member add {} {}`, or start it with --join {} instead of \
-         --peers",
-        hello.identity, me.name, me.address, hello.identity.address
+         directory is new: to add it, {how}",
+        hello.identity
     ))
 }
 
@@ -74,16 +74,17 @@ fn no_cluster_to_join(bootstrap: &Bootstrap) -> Option<String> {
     if !bootstrap.joins {
         return None;
     }
+    let join = bootstrap.wording.join;
     let others: Vec<Identity> =
         bootstrap.others().map(|(_, hello)| hello.identity.clone()).collect();
     Some(match others.is_empty() {
         true => format!(
-            "no other node answers at the address of --join ({}): start a node of the cluster there, or \
+            "no other node answers at the address of {join} ({}): start a node of the cluster there, or \
              correct the address",
             addresses(bootstrap)
         ),
         false => format!(
-            "there is no cluster to join yet: start exactly one node without --join, which forms the \
+            "there is no cluster to join yet: start exactly one node without {join}, which forms the \
              cluster (also waiting: {})",
             listed(&others)
         ),
@@ -100,14 +101,15 @@ fn different_protocol(bootstrap: &Bootstrap) -> Option<String> {
 }
 
 fn wrong_name(bootstrap: &Bootstrap) -> Option<String> {
-    let flag = if bootstrap.joins { "--join" } else { "--peers" };
+    let Wording { peers, join, name, .. } = bootstrap.wording;
+    let flag = if bootstrap.joins { join } else { peers };
     bootstrap.peers.iter().find_map(|peer| {
         let wanted = peer.spec.name.as_ref()?;
         let (_, hello) = peer.answer.as_ref()?;
         (*wanted != hello.identity.name).then(|| {
             format!(
                 "{flag} gives the node at {} the name {wanted}, but its own name is {}: correct \
-                 {flag} here or --id there",
+                 {flag} here or {name} there",
                 peer.spec.address, hello.identity.name
             )
         })
@@ -119,8 +121,8 @@ fn duplicate_name(bootstrap: &Bootstrap) -> Option<String> {
     for identity in bootstrap.known().into_values() {
         if let Some(other) = by_name.insert(identity.name.clone(), identity.clone()) {
             return Some(format!(
-                "two nodes are called {}, at {} and at {}: start one of them with another --id",
-                identity.name, other.address, identity.address
+                "two nodes are called {}, at {} and at {}: start one of them with another {}",
+                identity.name, other.address, identity.address, bootstrap.wording.name
             ));
         }
     }
@@ -129,10 +131,11 @@ fn duplicate_name(bootstrap: &Bootstrap) -> Option<String> {
 
 fn no_other_node(bootstrap: &Bootstrap) -> Option<String> {
     let all_answered = bootstrap.peers.iter().all(|peer| peer.answer.is_some());
-    (all_answered && bootstrap.known().len() < 2).then(|| {
+    let peers = bootstrap.wording.peers;
+    (all_answered && !bootstrap.peers.is_empty() && bootstrap.known().len() < 2).then(|| {
         format!(
-            "every address of --peers ({}) is this node itself: name the other nodes, or leave \
-             --peers out to form a cluster of one",
+            "every address of {peers} ({}) is this node itself: name the other nodes, or leave \
+             {peers} out to form a cluster of one",
             addresses(bootstrap)
         )
     })
@@ -155,6 +158,7 @@ fn missing_answers(bootstrap: &Bootstrap) -> Option<String> {
 /// Some nodes know another set of nodes than this one. The text lists the different sets, and the
 /// flags that would make them equal.
 fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
+    let setting = bootstrap.wording.peers;
     let ours: BTreeSet<Identity> = bootstrap.known().into_values().collect();
     let hellos = bootstrap.others().map(|(_, hello)| hello);
     let differing: Vec<&Hello> = hellos.filter(|hello| set_of(hello) != ours).collect();
@@ -164,7 +168,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
     {
         // That node is still waiting for answers.
         return Some(format!(
-            "{} has heard from {} so far; its --peers are {}",
+            "{} has heard from {} so far; its {setting} are {}",
             first.identity,
             listed(&first.set),
             first.peers.join(",")
@@ -182,7 +186,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
         if set != union {
             let others = union.iter().filter(|other| other.node_id != node.node_id);
             let peers: Vec<&str> = others.map(|other| other.address.as_str()).collect();
-            corrections.push(format!("{} with --peers {}", node.name, peers.join(",")));
+            corrections.push(format!("{} with {setting} {}", node.name, peers.join(",")));
         }
     }
     Some(format!(

@@ -12,7 +12,7 @@ use super::hex_id;
 pub const PROTOCOL: u32 = 3;
 
 /// Limits for what an answer may contain, because anybody can answer.
-const ADDRESS_BYTES_MAX: usize = 300;
+pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
 const NODES_MAX: usize = 256;
 
 /// How a node identifies itself. The cluster id is a digest of the identities of all members.
@@ -71,15 +71,23 @@ impl Hello {
     /// the length of the whole answer. The error says what is wrong.
     pub fn check(&self) -> Result<(), String> {
         for identity in self.set.iter().chain([&self.identity]) {
-            if identity.name.is_empty() || NAME_BYTES_MAX < identity.name.len() {
-                return Err(format!("not a hello: a name of {} bytes", identity.name.len()));
-            }
-            if identity.address.is_empty() || ADDRESS_BYTES_MAX < identity.address.len() {
-                return Err(format!("not a hello: an address of {} bytes", identity.address.len()));
-            }
+            identity.check().map_err(|why| format!("not a hello: {why}"))?;
         }
         if NODES_MAX < self.set.len() || NODES_MAX < self.peers.len() {
             return Err(format!("not a hello: it lists more than {NODES_MAX} nodes"));
+        }
+        Ok(())
+    }
+}
+
+impl Identity {
+    /// Checks the lengths of name and address.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.name.is_empty() || NAME_BYTES_MAX < self.name.len() {
+            return Err(format!("a name of {} bytes", self.name.len()));
+        }
+        if self.address.is_empty() || ADDRESS_BYTES_MAX < self.address.len() {
+            return Err(format!("an address of {} bytes", self.address.len()));
         }
         Ok(())
     }

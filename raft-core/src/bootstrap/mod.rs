@@ -14,8 +14,10 @@
 //! compared with it ([`check_restart`]).
 //!
 //! Nothing here uses a socket, a clock or a file: the caller sends the questions and writes the
-//! result ([`node::form`](crate::node::form)). The texts for operators name the flags of kv-daemon
-//! (`--peers`, `--join`, `--id`).
+//! result ([`node::form`](crate::node::form)). kv-daemon is such a caller, and so is
+//! [`Node::open_member`](crate::node::Node::open_member), which is all that most programs need. The
+//! comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); the texts for operators
+//! follow a [`Wording`].
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the
@@ -28,12 +30,15 @@ mod hello;
 pub mod hex_id;
 mod restart;
 mod rounds;
+mod wording;
 
 pub use address::PeerSpec;
-pub use admission::admit;
+pub use admission::{MissingMajority, admit, check_removal};
+pub(crate) use hello::ADDRESS_BYTES_MAX;
 pub use hello::{Hello, Identity, NodeState, PROTOCOL};
 pub use restart::{RestartCheck, check_restart};
-pub use rounds::{Bootstrap, BootstrapDecision, Formation, HelloRequest};
+pub use rounds::{Bootstrap, BootstrapDecision, Formation, HelloRequest, listen_time};
+pub use wording::Wording;
 
 use std::hash::Hasher;
 
@@ -49,6 +54,17 @@ pub fn formation_of(set: &[Identity]) -> Formation {
     }));
     let cluster = cluster_id_of(&membership);
     Formation { membership, cluster }
+}
+
+/// The members as a member lists them in its [`Hello`]. Pass the *committed* membership: a node that
+/// finds itself in this list joins the cluster for good.
+pub fn identities_of(membership: &Membership) -> Vec<Identity> {
+    let identity = |(node_id, member): (_, &Member)| Identity {
+        node_id,
+        name: member.name.clone(),
+        address: member.address.clone(),
+    };
+    membership.members().map(identity).collect()
 }
 
 /// The id of the cluster that forms with this membership: a digest of every member's node id, name

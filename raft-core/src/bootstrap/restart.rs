@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::address::canonical;
-use super::{Identity, PeerSpec};
+use super::{Identity, PeerSpec, Wording};
 use crate::membership::Membership;
 
 /// What the caller of [`check_restart`] has to do.
@@ -23,17 +23,19 @@ pub fn check_restart(
     peers: &[PeerSpec],
     join: &[PeerSpec],
     membership: &Membership,
+    wording: Wording,
 ) -> RestartCheck {
     let Some(member) = membership.member(me.node_id) else { return RestartCheck::default() };
     let moved = canonical(&member.address) != canonical(&me.address);
     let new_address = moved.then(|| me.address.clone());
-    let warning = difference(me, peers, membership).or_else(|| elsewhere(join, membership));
+    let warning = difference(me, peers, membership, wording.peers)
+        .or_else(|| elsewhere(join, membership, wording.join));
     RestartCheck { warning, new_address }
 }
 
 /// A warning if no member is at an address of `--join`: a node that has data cannot join another
 /// cluster.
-fn elsewhere(join: &[PeerSpec], membership: &Membership) -> Option<String> {
+fn elsewhere(join: &[PeerSpec], membership: &Membership, setting: &str) -> Option<String> {
     let is_member = |peer: &PeerSpec| {
         membership
             .members()
@@ -44,7 +46,7 @@ fn elsewhere(join: &[PeerSpec], membership: &Membership) -> Option<String> {
     }
     let given: Vec<String> = join.iter().map(PeerSpec::to_string).collect();
     Some(format!(
-        "--join names {}, but this node has the data of a cluster with the members {}, and continues with \
+        "{setting} names {}, but this node has the data of a cluster with the members {}, and continues with \
          that: to join another cluster, stop it, delete its data directory, and start it again",
         given.join(","),
         listed(membership)
@@ -52,7 +54,12 @@ fn elsewhere(join: &[PeerSpec], membership: &Membership) -> Option<String> {
 }
 
 /// A warning that contains both lists, if `--peers` differs from the membership.
-fn difference(me: &Identity, peers: &[PeerSpec], membership: &Membership) -> Option<String> {
+fn difference(
+    me: &Identity,
+    peers: &[PeerSpec],
+    membership: &Membership,
+    setting: &str,
+) -> Option<String> {
     if peers.is_empty() {
         return None;
     }
@@ -64,8 +71,8 @@ fn difference(me: &Identity, peers: &[PeerSpec], membership: &Membership) -> Opt
     (!same).then(|| {
         let given: Vec<String> = peers.iter().map(PeerSpec::to_string).collect();
         format!(
-            "--peers names {}, but the members of the cluster are {}: the node uses these, and \
-             --peers only helps to find members that have moved",
+            "{setting} names {}, but the members of the cluster are {}: the node uses these, and \
+             {setting} only helps to find members that have moved",
             given.join(","),
             listed(membership)
         )

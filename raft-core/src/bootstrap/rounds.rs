@@ -26,12 +26,18 @@ use crate::membership::{MEMBERS_MAX, Membership};
 use crate::types::{ClusterId, NodeId, Time};
 
 use super::address::canonical;
-use super::{Hello, Identity, NodeState, PROTOCOL, PeerSpec, explain, formation_of};
+use super::{Hello, Identity, NodeState, PROTOCOL, PeerSpec, Wording, explain, formation_of};
 
 /// A question without an answer after this time counts as failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The shortest time between two rounds, unless the set of nodes has changed.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(150);
+
+/// How long a fresh node should listen for calls of an existing cluster before it forms a new one.
+/// Within this time the members have missed their leader, and have called every silent member.
+pub fn listen_time(election_timeout_min: Duration) -> Duration {
+    election_timeout_min.saturating_mul(2).saturating_add(Duration::from_millis(700))
+}
 
 /// A fresh node that tries to form a cluster.
 #[derive(Debug)]
@@ -39,6 +45,9 @@ pub struct Bootstrap {
     me: Identity,
     /// Whether it may only join an existing cluster.
     pub(super) joins: bool,
+    /// Whether it forms a cluster of one if it knows no peer.
+    may_form_alone: bool,
+    pub(super) wording: Wording,
     /// Until then it does not agree to form a cluster, because an existing one may call it.
     listens_until: Time,
     /// The damaged data directory of the member whose place this node takes.
@@ -127,6 +136,12 @@ impl Bootstrap {
         Bootstrap::start(me, peers, false, now + listen, version, now)
     }
 
+    /// Starts to form a cluster of one node, after the time `listen`. If a member of an existing
+    /// cluster calls before that, this node has lost its disk, and returns to that cluster instead.
+    pub fn alone(me: Identity, listen: Duration, version: &str, now: Time) -> Bootstrap {
+        Bootstrap { may_form_alone: true, ..Bootstrap::new(me, Vec::new(), listen, version, now) }
+    }
+
     /// Starts to join the cluster to which these members belong.
     pub fn join(me: Identity, members: Vec<PeerSpec>, version: &str, now: Time) -> Bootstrap {
         Bootstrap::start(me, members, true, Time::NEVER, version, now)
@@ -137,6 +152,11 @@ impl Bootstrap {
     /// would otherwise form an empty cluster.
     pub fn replacing_damaged_dir(self, damaged: String) -> Bootstrap {
         Bootstrap { damaged: Some(damaged), listens_until: Time::NEVER, ..self }
+    }
+
+    /// Uses these names in its reasons to wait, instead of [`Wording::FLAGS`].
+    pub fn with_wording(self, wording: Wording) -> Bootstrap {
+        Bootstrap { wording, ..self }
     }
 
     fn start(
@@ -155,6 +175,8 @@ impl Bootstrap {
         let mut bootstrap = Bootstrap {
             me,
             joins,
+            may_form_alone: false,
+            wording: Wording::FLAGS,
             listens_until,
             damaged: None,
             version: version.to_owned(),
@@ -333,7 +355,8 @@ impl Bootstrap {
     fn possible_formation(&self) -> Option<Formation> {
         let all_answered = self.peers.iter().all(|peer| peer.answer.is_some());
         let known = self.known();
-        let possible = all_answered && 2 <= known.len() && explain::obstacle(self).is_none();
+        let is_enough = 2 <= known.len() || (self.may_form_alone && self.peers.is_empty());
+        let possible = all_answered && is_enough && explain::obstacle(self).is_none();
         possible.then(|| formation_of(&known.into_values().collect::<Vec<_>>()))
     }
 

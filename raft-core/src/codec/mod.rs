@@ -20,6 +20,7 @@
 
 mod frame;
 mod frame_buffer;
+pub(crate) mod user_value;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -85,7 +86,7 @@ pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
     validate_meta(decode_value(bytes, "a snapshot's meta")?)
 }
 
-fn encode_value<T: Serialize>(value: &T) -> BytesMut {
+pub(crate) fn encode_value<T: Serialize>(value: &T) -> BytesMut {
     let mut bytes = BytesMut::with_capacity(HEAD_BYTES_USUAL);
     append_value(value, &mut bytes);
     bytes
@@ -99,9 +100,17 @@ fn append_value<T: Serialize>(value: &T, out: &mut BytesMut) -> usize {
     len
 }
 
-fn decode_value<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Malformed> {
-    let (value, used) = bincode::serde::decode_from_slice(bytes, BINCODE_CONFIG)
-        .map_err(|error| Malformed::new(format!("{what} that cannot be read: {error}")))?;
+/// Decodes the value at the beginning of `bytes`, and returns it with its length.
+pub(crate) fn decode_head<T: DeserializeOwned>(
+    bytes: &[u8],
+    what: &str,
+) -> Result<(T, usize), Malformed> {
+    bincode::serde::decode_from_slice(bytes, BINCODE_CONFIG)
+        .map_err(|error| Malformed::new(format!("{what} that cannot be read: {error}")))
+}
+
+pub(crate) fn decode_value<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Malformed> {
+    let (value, used) = decode_head(bytes, what)?;
     if used < bytes.len() {
         return Err(Malformed::new(format!("{what} with {} bytes after it", bytes.len() - used)));
     }

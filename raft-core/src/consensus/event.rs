@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::membership::{LearnerGoal, Member, Membership};
 use crate::message::Message;
@@ -113,7 +114,7 @@ pub struct ChunkRequest {
 }
 
 /// Why a proposal was refused. The command is not in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProposalRefusal {
     /// This node does not lead.
     NotLeader {

@@ -60,6 +60,9 @@ pub enum NodeFailure {
     Storage(StorageError),
     /// The state machine could not be restored from a snapshot.
     Restore(String),
+    /// The state machine cannot continue; see
+    /// [`StateMachine::failure`](crate::state_machine::StateMachine::failure).
+    State(String),
     /// One of the node's threads panicked.
     Panicked {
         /// The thread's name.
@@ -74,6 +77,7 @@ impl fmt::Display for NodeFailure {
             NodeFailure::Restore(why) => {
                 write!(f, "the state could not be restored from its snapshot: {why}")
             }
+            NodeFailure::State(why) => write!(f, "the state machine cannot continue: {why}"),
             NodeFailure::Panicked { thread } => {
                 write!(f, "the {thread} thread panicked; the log above says why")
             }
@@ -85,7 +89,7 @@ impl std::error::Error for NodeFailure {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             NodeFailure::Storage(error) => Some(error),
-            NodeFailure::Restore(_) | NodeFailure::Panicked { .. } => None,
+            NodeFailure::Restore(_) | NodeFailure::State(_) | NodeFailure::Panicked { .. } => None,
         }
     }
 }

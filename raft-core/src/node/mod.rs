@@ -7,6 +7,8 @@
 //! | `files` | creates the next log file in advance, removes old ones | the WAL thread |
 //! | `snapshot-writer` | writes snapshots of our own state | the raft thread |
 //! | `snapshot-reader` | reads snapshots, for followers and our own state | the raft thread |
+//! | `submit` | takes submitted commands to the leader | the raft thread |
+//! | `member` | calls silent members, records new addresses; only after [`Node::open_member`] | the raft thread |
 //!
 //! **Which thread steps, writes and wakes.** On an idle machine the latency of a request depends on
 //! how many threads are woken one after the other, so there are as few as the protocol allows. The
@@ -27,16 +29,23 @@
 
 mod batching;
 mod clock;
+mod errors;
 mod events;
+mod forming;
 mod handle;
 mod inbox;
+mod member;
 mod metrics;
 mod open;
+mod options;
 mod recover;
+mod replies;
 mod snapshot_threads;
 mod status;
 mod step_loop;
 mod stepper;
+mod submission;
+mod submit;
 mod throttle;
 mod ticket;
 mod wal;
@@ -45,13 +54,18 @@ mod worker;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub use errors::{OpenError, RemoveError, SubmitError};
 pub use events::{EventReceiver, NodeEvent, NodeFailure};
+pub use forming::{form, join, store_decision};
 pub use handle::Handle;
 pub use inbox::InboxLimits;
+pub use member::{Discovery, MemberOptions};
 pub use metrics::{NodeMetrics, SYNC_BUCKETS_MICROS};
-pub use open::{Node, NodeOptions, OpenError, OpenedNode, form, join, random_bits};
+pub use open::{Node, OpenedNode, random_bits};
+pub use options::NodeOptions;
 pub use recover::{RecoverError, StoppedLog, StoppedNode, create_recovered, form_with_state};
 pub use status::NodeStatus;
+pub use submission::{Stage, Submission};
 pub use ticket::Ticket;
 
 /// Takes a lock, even if a thread panicked while it held it: no lock here is held across a call
@@ -61,7 +75,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Waits on a condition variable, for at most this long. May also return early for no reason.
-fn wait_timeout<'a, T>(
+pub(crate) fn wait_timeout<'a, T>(
     condition: &Condvar,
     guard: MutexGuard<'a, T>,
     at_most: Duration,

@@ -15,6 +15,8 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
+use super::errors::OpenError;
+use super::forming::check_can_form;
 use super::random_bits;
 use crate::bootstrap::cluster_id_of;
 use crate::membership::{Member, Membership};
@@ -153,7 +155,7 @@ pub fn create_recovered<S: StateMachine>(
 /// Makes a fresh data directory the only member of a new cluster that begins with this state. The
 /// log begins after the entry `last`. If the process dies in between, the directory is still fresh.
 ///
-/// # Panics
+/// # Errors
 ///
 /// When the node of this directory is not the only member, or belongs to a cluster already.
 pub fn form_with_state<S: StateMachine>(
@@ -162,10 +164,12 @@ pub fn form_with_state<S: StateMachine>(
     last: LogPosition,
     state: &S,
     options: &StorageOptions,
-) -> Result<ClusterId, StorageError> {
+) -> Result<ClusterId, OpenError> {
+    check_can_form(dir, alone, options)?;
+    if alone.members().len() != 1 {
+        return Err(OpenError::Config(format!("{alone} has more members than this node")));
+    }
     let meta = dir.meta().clone();
-    assert!(meta.cluster.is_none(), "the directory belongs to a cluster already");
-    assert!(alone.contains(meta.node_id) && alone.members().len() == 1, "{alone} is not alone");
     let cluster = cluster_id_of(alone);
     let meta = Meta { cluster: Some(cluster), ..meta };
     write_state(dir.disk(), &meta, (last, last.term), alone, state, options)?;

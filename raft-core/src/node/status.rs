@@ -4,7 +4,7 @@ use super::events::NodeFailure;
 use crate::consensus::event::{RoleName, Status};
 use crate::replica::Replica;
 use crate::state_machine::StateMachine;
-use crate::types::NodeId;
+use crate::types::{NodeId, Time};
 
 /// The state of a node after one of its passes. It is published before the answers of that pass, so
 /// anybody who has an answer sees a status that includes it.
@@ -46,5 +46,11 @@ impl NodeStatus {
     /// The leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeId> {
         self.core.leader
+    }
+
+    /// Whether this member is the node itself, or has answered it as its leader since that time.
+    pub fn has_answered_since(&self, id: NodeId, time: Time) -> bool {
+        let peer = self.core.peers.iter().find(|peer| peer.id == id);
+        id == self.core.id || peer.and_then(|peer| peer.contact).is_some_and(|at| time <= at)
     }
 }

@@ -1,29 +1,127 @@
-//! How messages reach other nodes: the trait through which a node sends, and a network within one
-//! process, for tests, examples and programs that run several nodes.
+//! How nodes reach each other. Use [`TcpTransport`] between processes, and [`InMemoryNetwork`]
+//! within one.
 //!
-//! A transport may lose, duplicate, delay and reorder messages; the core tolerates that. But it
-//! must not block: while it sends, the proposals of clients wait for their sync.
+//! # Writing your own
 //!
-//! [`stream`] contains the parts of a transport over byte streams that do no IO.
+//! For TLS, QUIC or the RPC system that your program has already, implement [`MemberTransport`], and
+//! run [`conformance::check_member_transport`] in a test. A transport carries two things:
+//!
+//! **Messages** of Raft ([`Transport::send`], [`Endpoint::receive`]). Encode them with
+//! [`encode_frame`](crate::codec::encode_frame), and decode them with
+//! [`FrameDecoder`](crate::codec::FrameDecoder), which checks them. [`stream`] has more parts for a
+//! transport over byte streams.
+//!
+//! | a transport must | why |
+//! |---|---|
+//! | return from `send` at once, also if the peer is dead, slow or unknown | the whole node waits meanwhile |
+//! | bound its queues, and drop what does not fit | a slow peer must not use up the memory |
+//! | deliver a message unchanged or not at all, and only within its cluster | Raft believes what it receives |
+//! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | a follower that misses one entry can never continue |
+//! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | a busy leader would be replaced |
+//! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
+//! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart and move |
+//!
+//! It *may* lose, duplicate, delay and reorder messages: Raft sends again what matters. It is much
+//! faster, though, if appends to one peer usually keep their order. It *may* call
+//! [`Endpoint::peer_down`] when it knows that a peer's process has ended.
+//!
+//! **Requests** ([`MemberTransport::request`], [`Endpoint::answer`]): bytes with an answer, by which
+//! nodes form and join clusters, and take submitted commands to the leader.
+//!
+//! | a transport must | why |
+//! |---|---|
+//! | deliver a request unchanged and *at most once*: no retries | a command would be applied twice |
+//! | say [`RequestError::NotSent`] only if the request can never arrive | it is then sent again |
+//! | return after about the timeout | submitted commands wait meanwhile |
+//! | answer requests concurrently, and deliver messages meanwhile | an answer may take seconds |
+//!
+//! Whoever can send messages or requests to a node controls the cluster. It is the transport's task
+//! to keep strangers out.
 
+pub mod conformance;
+mod in_memory;
 pub mod stream;
+mod tcp;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+pub use in_memory::{InMemoryNetwork, InMemoryTransport};
+pub use tcp::{Access, TcpOptions, TcpTransport};
 
 use crate::message::Message;
-use crate::node::{Handle, lock};
-use crate::state_machine::StateMachine;
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
 
 /// Sends messages to other nodes.
 pub trait Transport: Send + 'static {
     /// Sends each message to the node `message.to`, in this order if possible. It must return at
     /// once: it queues what it can hold, and drops the rest.
     ///
-    /// Pass messages from peers to [`Handle::receive`]. That call may in turn call `send`, so it
-    /// must not be made while holding a lock that `send` takes.
+    /// Pass messages from peers to [`Endpoint::receive`], or after
+    /// [`Node::start`](crate::node::Node::start) to [`Handle::receive`](crate::node::Handle::receive).
+    /// That call may in turn call `send`, so it must not be made while holding a lock that `send`
+    /// takes.
     fn send(&mut self, messages: Vec<Message>);
+}
+
+/// A transport with an address, which also carries requests: all that
+/// [`Node::open_member`](crate::node::Node::open_member) needs. Clones share their connections. The
+/// rules are [at the top of this module](self).
+pub trait MemberTransport: Transport + Clone + Sync {
+    /// `host:port` at which other nodes reach this one.
+    fn address(&self) -> String;
+
+    /// Starts to pass what arrives to `node`. Called once, before anything is sent.
+    fn listen(&self, node: Arc<dyn Endpoint>) -> io::Result<()>;
+
+    /// Has the node at `address` [`answer`](Endpoint::answer) the request, and waits for that.
+    /// Called from several threads at once.
+    fn request(
+        &self,
+        address: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RequestError>;
+
+    /// Stops listening, closes all connections, and drops the endpoint.
+    fn close(&self);
+}
+
+/// A node as its transport sees it. The library implements this; a transport calls it, from any
+/// thread.
+pub trait Endpoint: Send + Sync {
+    /// The id of this node.
+    fn id(&self) -> NodeId;
+
+    /// Its cluster; `None` while it is still looking for one. Drop messages of any other.
+    fn cluster(&self) -> Option<ClusterId>;
+
+    /// The address of another node; `None` if it is not known. Then drop the messages to it.
+    fn address_of(&self, peer: NodeId) -> Option<String>;
+
+    /// Takes messages of peers. It never waits for a disk, but may apply commands and call
+    /// [`Transport::send`].
+    fn receive(&self, messages: Vec<Message>);
+
+    /// Answers a request of another node. This may block for some seconds.
+    fn answer(&self, request: Bytes) -> Bytes;
+
+    /// The process of this peer has ended: the connection to it broke, *and* a new one was refused.
+    /// This is a hint, by which a crashed leader is replaced before the election timeout.
+    fn peer_down(&self, peer: NodeId);
+}
+
+/// Why a request has no answer. The texts are for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestError {
+    /// The other node has not received the request, and never will.
+    NotSent(String),
+    /// It may have received the request.
+    NoAnswer(String),
 }
 
 /// Sends nothing: the transport of a cluster of one node.
@@ -34,117 +132,11 @@ impl Transport for NoTransport {
     fn send(&mut self, _messages: Vec<Message>) {}
 }
 
-/// Connects the nodes of one process. Clones refer to the same network.
-///
-/// A message goes directly into the receiver's inbox. If that is full, the message is lost, so
-/// nobody waits. Links can be cut, separately for each direction.
-#[derive(Clone, Default)]
-pub struct InMemoryNetwork {
-    shared: Arc<Mutex<NetworkState>>,
-}
-
-#[derive(Default)]
-struct NetworkState {
-    nodes: BTreeMap<NodeId, Arc<dyn NetworkNode>>,
-    /// Links that lose every message, from the first node to the second.
-    cut: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes whose links lose every message, in both directions.
-    isolated: BTreeSet<NodeId>,
-}
-
-impl NetworkState {
-    fn delivers(&self, from: NodeId, to: NodeId) -> bool {
-        !(self.cut.contains(&(from, to))
-            || self.isolated.contains(&from)
-            || self.isolated.contains(&to))
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (RequestError::NotSent(why) | RequestError::NoAnswer(why)) = self;
+        f.write_str(why)
     }
 }
 
-/// A node as the network sees it, whatever its state machine.
-trait NetworkNode: Send + Sync {
-    fn receive(&self, messages: Vec<Message>);
-    fn peer_down(&self, peer: NodeId);
-}
-
-impl<S: StateMachine> NetworkNode for Handle<S> {
-    fn receive(&self, messages: Vec<Message>) {
-        Handle::receive(self, messages);
-    }
-
-    fn peer_down(&self, peer: NodeId) {
-        Handle::peer_down(self, peer);
-    }
-}
-
-impl InMemoryNetwork {
-    /// A network without nodes.
-    pub fn new() -> InMemoryNetwork {
-        InMemoryNetwork::default()
-    }
-
-    /// The transport for a node that is about to start. Other nodes reach it only after
-    /// [`connect`](InMemoryNetwork::connect).
-    pub fn transport(&self) -> impl Transport {
-        InMemoryTransport { network: self.clone() }
-    }
-
-    /// Messages to `id` go to this node from now on.
-    pub fn connect<S: StateMachine>(&self, id: NodeId, node: Handle<S>) {
-        lock(&self.shared).nodes.insert(id, Arc::new(node));
-    }
-
-    /// Disconnects a node as if its process had ended: messages to it are lost, and the other nodes
-    /// are told at once, as they would be by a refused connection.
-    pub fn disconnect(&self, id: NodeId) {
-        let mut state = lock(&self.shared);
-        state.nodes.remove(&id);
-        let others: Vec<Arc<dyn NetworkNode>> = state.nodes.values().cloned().collect();
-        drop(state);
-        for other in others {
-            other.peer_down(id);
-        }
-    }
-
-    /// Drops every message from `from` to `to`; the other direction is not affected. No node is
-    /// told.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
-        lock(&self.shared).cut.insert((from, to));
-    }
-
-    /// Drops every message from and to this node. No node is told.
-    pub fn isolate(&self, id: NodeId) {
-        lock(&self.shared).isolated.insert(id);
-    }
-
-    /// Restores all links, also those of isolated nodes.
-    pub fn heal(&self) {
-        let mut state = lock(&self.shared);
-        state.cut.clear();
-        state.isolated.clear();
-    }
-}
-
-struct InMemoryTransport {
-    network: InMemoryNetwork,
-}
-
-impl Transport for InMemoryTransport {
-    fn send(&mut self, messages: Vec<Message>) {
-        // Grouped by receiver first, so that each inbox is locked only once, and no lock is held
-        // while another node receives.
-        let mut outgoing: BTreeMap<NodeId, Vec<Message>> = BTreeMap::new();
-        for message in messages {
-            outgoing.entry(message.to).or_default().push(message);
-        }
-        for (to, messages) in outgoing {
-            let state = lock(&self.network.shared);
-            let reached: Vec<Message> =
-                messages.into_iter().filter(|m| state.delivers(m.from, to)).collect();
-            let node = state.nodes.get(&to).cloned();
-            drop(state);
-            if let Some(node) = node {
-                node.receive(reached);
-            }
-        }
-    }
-}
+impl Error for RequestError {}

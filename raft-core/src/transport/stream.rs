@@ -317,7 +317,7 @@ impl std::fmt::Display for PeerLink {
 }
 
 /// The approximate size of a message in the queue.
-fn message_size(message: &Message) -> u64 {
+pub(super) fn message_size(message: &Message) -> u64 {
     const HEAD_BYTES: u64 = 96;
     match &message.body {
         Body::Append { entries, .. } => HEAD_BYTES + entries.iter().map(Entry::size).sum::<u64>(),

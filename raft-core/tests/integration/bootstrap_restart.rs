@@ -1,6 +1,6 @@
 //! A node that restarts with existing data checks `--peers` and its own address.
 
-use raft_core::bootstrap::{Identity, PeerSpec, RestartCheck, check_restart};
+use raft_core::bootstrap::{Identity, PeerSpec, RestartCheck, Wording, check_restart};
 use raft_core::membership::{Member, Membership};
 use raft_core::types::NodeId;
 
@@ -52,16 +52,16 @@ fn peers_are_host_and_port() {
 fn a_restarted_node_uses_the_membership_on_its_disk() {
     let three = members(&[(1, "localhost:8001"), (2, "localhost:8002"), (3, "localhost:8003")]);
     for same in ["", "localhost:8002,localhost:8003", "127.0.0.1:8003,localhost:8002,[::1]:8001"] {
-        let restart = check_restart(&me(), &peers(same), &[], &three);
+        let restart = check_restart(&me(), &peers(same), &[], &three, Wording::FLAGS);
         assert_eq!(restart, RestartCheck::default(), "{same}");
     }
     for other in ["localhost:8002", "localhost:8002,localhost:8004"] {
-        let restart = check_restart(&me(), &peers(other), &[], &three);
+        let restart = check_restart(&me(), &peers(other), &[], &three, Wording::FLAGS);
         let warning = restart.warning.expect("the lists differ");
         assert!(warning.contains(other) && warning.contains("node3 (localhost:8003)"), "{warning}");
     }
     assert_eq!(
-        check_restart(&me(), &peers("localhost:9"), &[], &Membership::default()),
+        check_restart(&me(), &peers("localhost:9"), &[], &Membership::default(), Wording::FLAGS),
         RestartCheck::default(),
         "any list is accepted if the log has no membership yet"
     );
@@ -72,19 +72,23 @@ fn a_node_with_another_address_is_reported() {
     for members in
         [members(&[(1, "localhost:7001")]), members(&[(1, "a:1"), (2, "localhost:8002")])]
     {
-        let restart = check_restart(&me(), &[], &[], &members);
+        let restart = check_restart(&me(), &[], &[], &members, Wording::FLAGS);
         assert_eq!(restart.new_address.as_deref(), Some("localhost:8001"));
     }
     // No warning if we are not a member: the entry that removed us may never have been committed.
     let without_us = members(&[(2, "localhost:8002"), (3, "localhost:8003")]);
-    assert_eq!(check_restart(&me(), &[], &[], &without_us), RestartCheck::default());
+    assert_eq!(
+        check_restart(&me(), &[], &[], &without_us, Wording::FLAGS),
+        RestartCheck::default()
+    );
 }
 
 /// A node that was tried out alone, and is then started with `--join`, has data already.
 #[test]
 fn a_node_with_data_says_that_it_cannot_join_another_cluster() {
     let members = members(&[(1, "localhost:8001")]);
-    let joins = |address| check_restart(&me(), &[], &peers(address), &members).warning;
+    let joins =
+        |address| check_restart(&me(), &[], &peers(address), &members, Wording::FLAGS).warning;
     assert_eq!(joins("localhost:8001"), None);
     assert!(joins("localhost:9").unwrap().contains("--join names localhost:9"));
 }

@@ -1,6 +1,6 @@
 //! The encoded bytes of every kind of message and payload. A change breaks running clusters.
 //!
-//! `UPDATE=1 cargo test -p raft-core --test integration codec_golden` replaces the file with the expected
+//! `UPDATE=1 cargo test -p raft-kv-core --test integration codec_golden` replaces the file with the expected
 //! bytes; review it with `git diff`.
 
 use std::fmt::Write;

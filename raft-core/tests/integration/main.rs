@@ -1,5 +1,5 @@
 //! All tests of raft-core that use only its public interface, as one program, so that what they share is
-//! compiled and linked once. Run those of one file with `cargo test -p raft-core --test integration golden::`.
+//! compiled and linked once. Run those of one file with `cargo test -p raft-kv-core --test integration golden::`.
 
 mod bootstrap_restart;
 mod bootstrap_rounds;
@@ -11,6 +11,7 @@ mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
 mod golden;
+mod member_cluster;
 mod meta_crash;
 mod node_cluster;
 mod node_examples;
@@ -27,6 +28,8 @@ mod simulated_disk_faults;
 mod snapshot_crash;
 mod support;
 mod thesis;
+mod transports;
+mod typed_state;
 mod wal_crash;
 mod wal_format;
 mod wal_props;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::node_support::{Ledger, TIMEOUT, apply_on_leader, leader, options, start, wait_until};
 use bytes::Bytes;
-use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
+use raft_core::consensus::event::ProposalRefusal;
 use raft_core::node::{Node, NodeOptions};
 use raft_core::proposals::{Outcome, UnknownCause};
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
@@ -82,15 +82,8 @@ impl ThreeNodes {
 /// Returns all commands of a node with a linearizable read. Retries while there is no leader.
 fn read(node: &Node<Ledger>) -> String {
     let end = Instant::now() + TIMEOUT;
-    loop {
-        match node.read_before(Some(end), |ledger| ledger.commands.join(&b' ')).wait() {
-            Ok(bytes) => return String::from_utf8(bytes).unwrap(),
-            Err(ReadRefusal::NotLeader { .. }) if Instant::now() < end => {
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            Err(other) => panic!("{other:?}"),
-        }
-    }
+    let bytes = node.read_before(Some(end), |ledger| ledger.commands.join(&b' ')).wait();
+    String::from_utf8(bytes.unwrap()).unwrap()
 }
 
 /// pitfall 32: acknowledged commands survive the leader, even if it had not synced them itself.

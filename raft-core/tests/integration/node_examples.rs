@@ -1,46 +1,141 @@
-//! Runs the examples and checks their output.
+//! Runs the examples. Most are compiled into this program, which is faster than building each.
 
+#[path = "../../examples/lock_service.rs"]
+mod lock_service;
+#[path = "../../examples/queue.rs"]
+mod queue;
+#[path = "../../examples/three_processes.rs"]
+#[expect(dead_code, reason = "the test passes the arguments, not `main`")]
+mod three_processes;
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc::{Receiver, channel};
 
-/// Runs an example with cargo in this directory and returns its output.
-fn run(example: &str, folder: &Path) -> String {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args([
-        "run",
-        "--quiet",
-        "--manifest-path",
-        concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"),
-    ]);
-    cargo.args(["--example", example]).current_dir(folder);
-    let Output { status, stdout, stderr } = cargo.output().expect("cargo is here");
-    let stderr = String::from_utf8_lossy(&stderr);
-    assert!(status.success(), "{example} failed: {stderr}");
-    String::from_utf8(stdout).expect("examples print text")
-}
+use raft_core::node::random_bits;
+
+use crate::node_support::TIMEOUT;
+
+/// If this is set, the test program is a process of the example, with these arguments.
+const ARGUMENTS: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
 fn the_single_node_keeps_its_data_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     for runs in 1..=3 {
-        let output = run("single_node", folder.path());
-        assert!(output.contains(&format!("words: Ok({runs})")), "{output}");
+        let mut cargo = Command::new(env!("CARGO"));
+        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        cargo.args(["run", "--quiet", "--manifest-path", manifest, "--example", "single_node"]);
+        let Output { stdout, stderr, .. } = cargo.current_dir(folder.path()).output().unwrap();
+        assert_eq!(
+            stdout,
+            format!("runs: {runs}\n").as_bytes(),
+            "{}",
+            String::from_utf8_lossy(&stderr)
+        );
     }
 }
 
-/// The example shows how little code a durable state machine needs.
+/// The examples show how little code a durable state machine needs.
 #[test]
-fn the_single_node_is_at_most_30_lines_of_code() {
-    let text = include_str!("../../examples/single_node.rs");
-    let code = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with("//") && !line.starts_with("#!["));
-    assert!(code.count() <= 30);
+fn one_node_takes_at_most_20_lines_of_code_and_three_processes_60() {
+    let lines = |text: &str| {
+        let is_code =
+            |line: &&str| !line.is_empty() && !line.starts_with("//") && !line.starts_with("#![");
+        text.lines().map(str::trim).filter(is_code).count()
+    };
+    assert!(lines(include_str!("../../examples/single_node.rs")) <= 20);
+    assert!(lines(include_str!("../../examples/three_processes.rs")) <= 60);
 }
 
 #[test]
-fn three_nodes_continue_without_their_leader() {
-    let output = run("three_in_memory", Path::new("."));
-    assert_eq!(output.matches(r#"reads [b"one", b"two", b"three"]"#).count(), 2, "{output}");
+fn the_lock_service_grants_increasing_tokens() {
+    lock_service::main().unwrap();
+}
+
+#[test]
+fn the_queue_hands_out_each_job_once() {
+    queue::main().unwrap();
+}
+
+/// A process of the example. Dropping it kills it.
+struct Process {
+    child: Child,
+    lines: Receiver<String>,
+}
+
+impl Process {
+    fn start(dir: &Path, address: &str, members: &[String]) -> Process {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["three_processes_lose_no_word", "--nocapture"]);
+        command.env(ARGUMENTS, format!("{}\n{address}\n{}", dir.display(), members.join("\n")));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), channel());
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
+        });
+        Process { child, lines }
+    }
+
+    /// Waits until the node is a member, and returns its id. The test harness prints lines too.
+    fn ready(&self) -> String {
+        let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
+        lines.find_map(|line| Some(line.split_once("ready: ")?.1.to_owned())).expect("it starts")
+    }
+
+    fn ask(&mut self, line: &str) -> String {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
+        self.lines.recv_timeout(TIMEOUT).expect("it answers")
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.child.kill().and_then(|()| self.child.wait()).unwrap();
+    }
+}
+
+/// An address below the ports that the system hands out, so that it stays free during a restart.
+fn free_address() -> String {
+    let addresses = (0..100).map(|_| format!("127.0.0.1:{}", 20_001 + random_bits() % 12_000));
+    addresses.into_iter().find(|it| TcpListener::bind(it).is_ok()).expect("a free port")
+}
+
+/// Each process in turn is killed and loses its directory, and at the end all are killed at once.
+#[test]
+fn three_processes_lose_no_word() {
+    if let Ok(arguments) = std::env::var(ARGUMENTS) {
+        return three_processes::run(&arguments.lines().map(str::to_owned).collect::<Vec<_>>())
+            .unwrap();
+    }
+    let (root, members) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| free_address()));
+    let dir = |at: usize| root.path().join(at.to_string());
+    let start = |at: usize| Process::start(&dir(at), &members[at], &members);
+    let mut processes: Vec<Process> = (0..3).map(start).collect();
+    let mut ids: Vec<String> = processes.iter().map(Process::ready).collect();
+    let mut acknowledged = Vec::new();
+    let mut add = |process: &mut Process, word: &str| {
+        // An attempt may have an unknown outcome, if the leader has just died.
+        let mut attempts = (0..5).map(|attempt| format!("{word}.{attempt}"));
+        acknowledged.push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
+    };
+    add(&mut processes[0], "first");
+    for (at, id) in ids.iter_mut().enumerate() {
+        drop(processes.remove(at));
+        std::fs::remove_dir_all(dir(at)).unwrap();
+        processes.insert(at, start(at));
+        add(&mut processes[(at + 1) % 3], &format!("without{at}"));
+        assert_ne!(std::mem::replace(id, processes[at].ready()), *id, "a lost disk is a new node");
+        add(&mut processes[at], &format!("with{at}"));
+    }
+    processes.clear();
+    processes.extend((0..3).map(start));
+    assert_eq!(processes.iter().map(Process::ready).collect::<Vec<_>>(), ids);
+    for process in &mut processes {
+        let words = process.ask("");
+        let found = words.split(' ').filter(|word| acknowledged.iter().any(|it| it == word));
+        assert_eq!(found.collect::<Vec<_>>(), acknowledged, "{words}");
+    }
 }

@@ -100,8 +100,32 @@ fn a_single_node_can_change_its_address() {
 fn an_unformed_directory_does_not_start() {
     let disk = Arc::new(SimulatedDisk::default());
     let dir = DataDir::open(disk, None, 1).unwrap();
-    let started = OpenedNode::read(NodeOptions::new("unused"), dir);
+    let started = OpenedNode::read(NodeOptions::default(), dir);
     assert!(matches!(started, Err(OpenError::NotFormed)));
+}
+
+#[test]
+fn a_wrong_membership_and_invalid_options_are_refused() {
+    let open = |disk: &SimulatedDisk| DataDir::open(Arc::new(disk.clone()), None, 1).unwrap();
+    let disk = SimulatedDisk::default();
+    let form_with = |id, options: NodeOptions| {
+        form(&mut open(&disk), &Membership::of_voters([member(id)]), &options.storage)
+    };
+    let changed = |change: fn(&mut NodeOptions)| {
+        let mut options = options();
+        change(&mut options);
+        options
+    };
+    assert!(matches!(form_with(2, options()), Err(OpenError::Config(_))));
+    let odd_segments = changed(|it| it.storage.segment_bytes_max += 1);
+    assert!(matches!(form_with(1, odd_segments.clone()), Err(OpenError::Config(_))));
+    let cluster = form_with(1, options()).unwrap();
+    assert!(matches!(form_with(1, options()), Err(OpenError::AlreadyFormed(it)) if it == cluster));
+    for options in
+        [odd_segments, changed(|it| it.config.id.0 = 2), changed(|it| it.waiting_max = 0)]
+    {
+        assert!(matches!(OpenedNode::read(options, open(&disk)), Err(OpenError::Config(_))));
+    }
 }
 
 /// pitfall 32: a single node also acknowledges a command only after the sync. So a crash can lose

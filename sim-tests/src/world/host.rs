@@ -17,7 +17,7 @@ use raft_core::consensus::event::{ChunkRequest, RoleName};
 use raft_core::log_writer::{LogWriter, PieceReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
-use raft_core::node::{form, join};
+use raft_core::node::{OpenError, store_decision};
 use raft_core::replica::{Input, PieceRequest, Replica};
 use raft_core::state_machine::SnapshotSource;
 use raft_core::storage::error::StorageError;
@@ -125,15 +125,11 @@ impl FormingProcess {
         &mut self,
         options: &StorageOptions,
     ) -> Result<ClusterId, StorageError> {
-        match self.decided.as_ref().expect("there is a decision") {
-            BootstrapDecision::Form(formation) | BootstrapDecision::Adopt(formation) => {
-                form(&mut self.dir, &formation.membership, options)
-            }
-            BootstrapDecision::Join(cluster) => {
-                join(&mut self.dir, *cluster, options).map(|()| *cluster)
-            }
-            BootstrapDecision::Wait(_) => unreachable!("only a final decision is written"),
-        }
+        let decision = self.decided.as_ref().expect("there is a decision");
+        store_decision(&mut self.dir, decision, options).map_err(|error| match error {
+            OpenError::Storage(error) => error,
+            other => panic!("a final decision can be stored in a fresh directory: {other}"),
+        })
     }
 }
 

@@ -5,10 +5,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_core::bootstrap::{Hello, PeerSpec, admit, hex_id};
-use raft_core::consensus::event::{
-    MembershipChange, MembershipRefusal, PeerStatus, TransferFailure,
-};
+use raft_core::bootstrap::{Hello, PeerSpec, admit, check_removal, hex_id};
+use raft_core::consensus::event::{MembershipChange, MembershipRefusal, TransferFailure};
 use raft_core::membership::{LearnerGoal, Member};
 use raft_core::node::NodeStatus;
 use raft_core::replica::MembershipFailure;
@@ -260,9 +258,7 @@ async fn json_body<T: DeserializeOwned>(
     Ok((parse_json(&bytes, example)?, bytes))
 }
 
-/// Checks that a majority of the remaining voters has answered the leader since this request came.
-/// For Raft, a voter that died a moment ago still counts as reachable, so without this check the
-/// cluster could lose its majority.
+/// Waits until enough of the remaining voters have answered the leader since this request came.
 async fn check_majority_without(
     serving: &Serving,
     leaving: NodeId,
@@ -271,25 +267,12 @@ async fn check_majority_without(
     let (asked_at, give_up) = (serving.handle.now(), deadline.min(Instant::now() + VOTERS_TIMEOUT));
     loop {
         let status = serving.handle.status();
-        let (core, membership) = (&status.core, &status.core.membership);
-        let has_answered = |id: &&NodeId| {
-            let is_recent = |peer: &PeerStatus| peer.contact.is_some_and(|at| asked_at <= at);
-            **id == core.id || core.peers.iter().any(|peer| peer.id == **id && is_recent(peer))
-        };
-        let staying: Vec<&NodeId> =
-            membership.voters().iter().filter(|id| **id != leaving).collect();
-        let majority = staying.len() / 2 + 1;
-        let (staying, needed) = match staying.is_empty() {
-            // Learners take over from the last voter.
-            true => (membership.learners().keys().collect(), 1),
-            false => (staying, majority),
-        };
-        let reached = staying.iter().copied().filter(has_answered).count();
-        if needed <= reached || staying.is_empty() || !membership.is_voter(leaving) {
+        let has_answered = |id| status.has_answered_since(id, asked_at);
+        let Err(missing) = check_removal(&status.core.membership, leaving, has_answered) else {
             return Ok(());
-        }
+        };
         if give_up <= Instant::now() {
-            return Err(no_quorum(staying.len(), needed, reached));
+            return Err(no_quorum(missing.voters, missing.needed, missing.reached));
         }
         tokio::time::sleep(VOTERS_CHECK_INTERVAL).await;
     }

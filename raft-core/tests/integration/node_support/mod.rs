@@ -51,7 +51,7 @@ impl StateMachine for Ledger {
 
 /// Small segments and short timeouts, so that tests are fast and use several segments.
 pub fn options() -> NodeOptions {
-    let mut options = NodeOptions::new("unused");
+    let mut options = NodeOptions::default();
     options.storage.segment_bytes_first = 32 << 10;
     options.storage.segment_bytes_max = 64 << 10;
     options.config.heartbeat = Duration::from_millis(20);

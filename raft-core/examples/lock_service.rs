@@ -1,0 +1,101 @@
+//! A lock service: locks that expire, with fencing tokens.
+//!
+//! A state machine must not read a clock, so each command brings the time with it. A holder may be
+//! paused beyond the end of its lock without noticing. So each grant has a larger token than all
+//! before it, and the protected resource refuses a token that is smaller than one it has seen.
+//!
+//! This runs on one node. For three, start it with `Node::open_member`; nothing else changes.
+//!
+//! `cargo run -p raft-kv-core --example lock_service`
+
+#![allow(clippy::print_stdout, reason = "an example shows what it does")]
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::time::{Duration, SystemTime};
+
+use raft_core::prelude::*;
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Locks {
+    held: BTreeMap<String, Grant>,
+    last_token: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Grant {
+    owner: String,
+    token: u64,
+    until: SystemTime,
+}
+
+/// Repeating a command does no harm, so a client may do that if its outcome is unknown.
+#[derive(Serialize, Deserialize)]
+enum Command {
+    /// Takes the lock if it is free or has expired, or extends it for its owner.
+    Acquire {
+        lock: String,
+        owner: String,
+        now: SystemTime,
+        until: SystemTime,
+    },
+    Release {
+        lock: String,
+        token: u64,
+    },
+}
+
+impl TypedState for Locks {
+    type Command = Command;
+    /// Who holds the lock after the command.
+    type Reply = Option<Grant>;
+
+    fn apply(&mut self, command: Command) -> Option<Grant> {
+        match command {
+            Command::Acquire { lock, owner, now, until } => {
+                match self.held.get_mut(&lock).filter(|grant| now < grant.until) {
+                    Some(grant) if grant.owner == owner => grant.until = grant.until.max(until),
+                    Some(_) => {}
+                    None => {
+                        self.last_token += 1;
+                        self.held
+                            .insert(lock.clone(), Grant { owner, token: self.last_token, until });
+                    }
+                }
+                self.held.get(&lock).cloned()
+            }
+            Command::Release { lock, token } => {
+                if self.held.get(&lock).is_some_and(|grant| grant.token == token) {
+                    self.held.remove(&lock);
+                }
+                self.held.get(&lock).cloned()
+            }
+        }
+    }
+}
+
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::open(dir.path(), Typed::new(Locks::default()))?;
+    let (start, minute) = (SystemTime::now(), Duration::from_secs(60));
+    // Returns the token, if `owner` holds the lock for a minute from `now`.
+    let acquire = |owner: &str, now: SystemTime| {
+        let (lock, until) = ("printer".to_owned(), now + minute);
+        let holder = node.submit(Command::Acquire { lock, owner: owner.to_owned(), now, until });
+        let token = holder.wait()?.filter(|grant| grant.owner == owner).map(|grant| grant.token);
+        println!("{owner} asks for the printer: {token:?}");
+        Ok::<_, SubmitError>(token)
+    };
+    let release =
+        |token| node.submit(Command::Release { lock: "printer".to_owned(), token }).wait();
+
+    assert_eq!(acquire("alice", start)?, Some(1));
+    assert_eq!(acquire("bob", start)?, None);
+    // Alice has not extended her lock. Her old token no longer releases it.
+    assert_eq!(acquire("bob", start + 2 * minute)?, Some(2));
+    assert!(release(1)?.is_some_and(|grant| grant.owner == "bob"));
+    assert!(release(2)?.is_none());
+    assert_eq!(acquire("alice", start + 2 * minute)?, Some(3));
+    Ok(node.stop()?)
+}

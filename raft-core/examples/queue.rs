@@ -1,0 +1,111 @@
+//! A replicated work queue on three nodes in one process. The leader is stopped while jobs are added
+//! and taken, and still each job is handed out exactly once.
+//!
+//! A submission may end without a known outcome. So each client numbers its commands, and the state
+//! remembers the last one of each client with its reply: then repeating a command does no harm.
+//!
+//! `cargo run -p raft-kv-core --example queue`
+
+#![allow(clippy::print_stdout, reason = "an example shows what it does")]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::error::Error;
+use std::thread;
+
+use raft_core::prelude::*;
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Queue {
+    jobs: VecDeque<String>,
+    /// For each client: the number of its last command, and the reply to it.
+    last: BTreeMap<String, (u64, Option<String>)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Command {
+    client: String,
+    number: u64,
+    action: Action,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Action {
+    Add(String),
+    Take,
+}
+
+impl TypedState for Queue {
+    type Command = Command;
+    /// The job that was taken, if any.
+    type Reply = Option<String>;
+
+    fn apply(&mut self, command: Command) -> Option<String> {
+        let (last, reply) = self.last.entry(command.client).or_default();
+        if *last < command.number {
+            *last = command.number;
+            *reply = match command.action {
+                Action::Add(job) => {
+                    self.jobs.push_back(job);
+                    None
+                }
+                Action::Take => self.jobs.pop_front(),
+            };
+        }
+        reply.clone()
+    }
+}
+
+/// A client has one command under way at a time. Its name is never used again after it has ended.
+struct Client {
+    name: &'static str,
+    commands: u64,
+    node: Handle<Typed<Queue>>,
+}
+
+impl Client {
+    fn call(&mut self, action: Action) -> Result<Option<String>, SubmitError> {
+        self.commands += 1;
+        let command = Command { client: self.name.to_owned(), number: self.commands, action };
+        loop {
+            match self.node.submit(command.clone()).wait() {
+                Err(SubmitError::Unknown(why)) => println!("{}: trying again: {why}", self.name),
+                result => return result,
+            }
+        }
+    }
+}
+
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
+    let (root, network) = (tempfile::tempdir()?, InMemoryNetwork::new());
+    let members = ["a:1", "b:1", "c:1"];
+    // A new node waits for the others, so each is started on a thread of its own.
+    let starting = members.map(|address| {
+        let (dir, transport) = (root.path().join(&address[..1]), network.bind(address));
+        let (options, state) = (MemberOptions::form(members), Typed::new(Queue::default()));
+        thread::spawn(move || Node::open_member(dir, options, state, transport))
+    });
+    let mut nodes = Vec::new();
+    for thread in starting {
+        nodes.push(thread.join().expect("opening does not panic")?);
+    }
+    // A read waits until there is a leader. The clients use the two other nodes.
+    nodes[0].read(|_| ()).wait()?;
+    nodes.sort_by_key(|node| node.status().leads());
+    let mut producer = Client { name: "producer", commands: 0, node: nodes[0].handle() };
+    let mut worker = Client { name: "worker", commands: 0, node: nodes[1].handle() };
+
+    for job in ["resize", "upload", "notify"] {
+        producer.call(Action::Add(job.to_owned()))?;
+    }
+    let mut done = Vec::from_iter(worker.call(Action::Take)?);
+    println!("the leader stops");
+    drop(nodes.pop());
+    producer.call(Action::Add("clean up".to_owned()))?;
+    while let Some(job) = worker.call(Action::Take)? {
+        done.push(job);
+    }
+    println!("done: {done:?}");
+    assert_eq!(done, ["resize", "upload", "notify", "clean up"]);
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! A replicated list of words, as three processes over TCP. Type a word to add it, or an empty line
+//! to see all words. Kill any process, delete its directory, start it again: no word is lost.
+//!
+//! ```text
+//! ALL="127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"
+//! cargo run -p raft-kv-core --example three_processes -- data/1 127.0.0.1:7001 $ALL
+//! cargo run -p raft-kv-core --example three_processes -- data/2 127.0.0.1:7002 $ALL
+//! cargo run -p raft-kv-core --example three_processes -- data/3 127.0.0.1:7003 $ALL
+//! ```
+
+#![allow(clippy::print_stdout, reason = "an example shows what it does")]
+
+use std::error::Error;
+
+use raft_core::prelude::*;
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Words(Vec<String>);
+
+impl TypedState for Words {
+    type Command = String;
+    type Reply = usize;
+
+    fn apply(&mut self, word: String) -> usize {
+        self.0.push(word);
+        self.0.len()
+    }
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    run(&std::env::args().skip(1).collect::<Vec<_>>())
+}
+
+pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
+    let [dir, address, members @ ..] = args else {
+        return Err("usage: three_processes DIRECTORY OWN_ADDRESS ALL_ADDRESSES...".into());
+    };
+    let (state, transport) = (Typed::new(Words::default()), TcpTransport::bind(address)?);
+    // The same call forms the cluster, restarts a member, and replaces one that has lost its disk.
+    let node = Node::open_member(dir, MemberOptions::form(members), state, transport)?;
+    println!("ready: {}", node.id());
+    for line in std::io::stdin().lines() {
+        match line?.trim() {
+            "" => println!("words: {}", node.read(|words| words.0.join(" ")).wait()?),
+            word => match node.submit(word.to_owned()).wait() {
+                Ok(number) => println!("added: word {number}"),
+                Err(error) => println!("failed: {error}"),
+            },
+        }
+    }
+    Ok(node.stop()?)
+}

@@ -1,0 +1,36 @@
+//! Encodes the commands and states of a [`TypedState`](crate::typed::TypedState). Their types are not
+//! ours, so encoding may fail, and they may be much larger than a head.
+
+use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::state_machine::Malformed;
+
+/// Without a limit, a wrong length in the bytes would be allocated, and end the process.
+const BYTES_MAX: usize = i32::MAX as usize;
+
+const CONFIG: Configuration<LittleEndian, Fixint, Limit<BYTES_MAX>> =
+    bincode::config::standard().with_fixed_int_encoding().with_limit::<BYTES_MAX>();
+
+/// Appends the encoded value to `bytes`.
+pub(crate) fn encode<T: Serialize>(value: &T, mut bytes: Vec<u8>) -> Result<Vec<u8>, Malformed> {
+    match bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG) {
+        Ok(_) => Ok(bytes),
+        Err(error) => Err(failed::<T>("encoded", &error.to_string())),
+    }
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    match bincode::serde::decode_from_slice(bytes, CONFIG) {
+        Ok((value, used)) if used == bytes.len() => Ok(value),
+        Ok((_, used)) => {
+            Err(failed::<T>("decoded", &format!("{} bytes are left", bytes.len() - used)))
+        }
+        Err(error) => Err(failed::<T>("decoded", &error.to_string())),
+    }
+}
+
+fn failed<T>(verb: &str, why: &str) -> Malformed {
+    Malformed::new(format!("a {} cannot be {verb}: {why}", std::any::type_name::<T>()))
+}

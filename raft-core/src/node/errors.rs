@@ -1,0 +1,277 @@
+//! The errors of a node's methods, and their texts. Each text says what happened, and what to do.
+
+use std::error::Error;
+use std::{fmt, io};
+
+use super::events::NodeFailure;
+use crate::consensus::event::{MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure};
+use crate::membership::Membership;
+use crate::proposals::UnknownCause;
+use crate::replica::{MembershipFailure, SnapshotFailure};
+use crate::state_machine::Malformed;
+use crate::storage::error::StorageError;
+use crate::types::ClusterId;
+
+const STOPPED: &str = "the node has stopped or failed; `status().failed` says why";
+const BUSY: &str = "too many requests are in progress; try again in a moment";
+const NOT_LEADER: &str = "this node does not lead; ask the leader, which `status()` names";
+const NO_MAJORITY: &str =
+    "check that a majority of the members runs, and that this node reaches them";
+
+/// Why a node did not start.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum OpenError {
+    /// The data directory cannot be opened; the text says what to do.
+    Storage(StorageError),
+    /// The directory belongs to no cluster yet: [`form`](super::form) one, or join.
+    NotFormed,
+    /// The directory belongs to this cluster already, and can never belong to another.
+    AlreadyFormed(ClusterId),
+    /// The directory belongs to a cluster of several nodes, so the node needs a transport.
+    NotAlone(Membership),
+    /// A new node has neither formed nor joined a cluster in time; the text says why. It may be
+    /// started again with the same directory.
+    NoCluster(String),
+    /// The settings are invalid; the text says why.
+    Config(String),
+    /// The transport could not start to listen.
+    Transport(io::Error),
+    /// A thread could not be started.
+    Thread(io::Error),
+    /// The node failed before it could serve.
+    Failed(NodeFailure),
+}
+
+/// Why a submitted command has no reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SubmitError {
+    /// It was not applied, and never will be. It is safe to submit it again.
+    NotApplied(ProposalRefusal),
+    /// It was not applied, because it cannot be encoded, or not decoded again.
+    Invalid(Malformed),
+    /// It may have been applied, or may still be; the text says why this node cannot know. If it is
+    /// submitted again, it may be applied twice. To make that harmless, give each command an id, and
+    /// let the state remember the ids that it has applied.
+    Unknown(String),
+}
+
+/// Why [`Node::remove_member`](super::Node::remove_member) did not finish. Calling it again does no
+/// harm.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RemoveError {
+    /// The leader refused, for example because too few voters would be left that answer. The text
+    /// says why.
+    Refused(String),
+    /// No leader has confirmed the removal in time. It may still happen.
+    Unknown(String),
+}
+
+impl From<StorageError> for OpenError {
+    fn from(error: StorageError) -> OpenError {
+        OpenError::Storage(error)
+    }
+}
+
+impl fmt::Display for OpenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // The texts of these three name the flags of kv-daemon.
+            OpenError::Storage(error @ StorageError::Damage { .. }) => write!(
+                f,
+                "{}. Nothing was changed. If a majority of the members has its data, move this \
+                 directory away and start the node again: it gets the data from them",
+                error.without_advice()
+            ),
+            OpenError::Storage(StorageError::Locked { file, holder }) => write!(
+                f,
+                "the data directory is in use: {file} is held by {holder}. Each node needs its own"
+            ),
+            OpenError::Storage(StorageError::WrongName { file, wanted, found }) => write!(
+                f,
+                "{file} belongs to the node {found:?}, not to {wanted:?}: use that name, or another \
+                 data directory"
+            ),
+            OpenError::Storage(error) => write!(f, "{error}"),
+            OpenError::NotFormed => {
+                f.write_str("the data directory belongs to no cluster yet: form one first")
+            }
+            OpenError::AlreadyFormed(cluster) => write!(
+                f,
+                "the data directory belongs to cluster {cluster} already: open it, or use an empty one"
+            ),
+            OpenError::NotAlone(membership) => write!(
+                f,
+                "the data directory belongs to a cluster of several nodes ({membership}): open it \
+                 with Node::open_member"
+            ),
+            OpenError::NoCluster(why) => write!(f, "this node has no cluster yet: {why}"),
+            OpenError::Config(fault) => write!(f, "the settings are invalid: {fault}"),
+            OpenError::Transport(error) => write!(f, "the transport cannot listen: {error}"),
+            OpenError::Thread(error) => write!(f, "a thread could not be started: {error}"),
+            OpenError::Failed(failure) => write!(f, "the node failed during its start: {failure}"),
+        }
+    }
+}
+
+impl Error for OpenError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            OpenError::Storage(error) => Some(error),
+            OpenError::Transport(error) | OpenError::Thread(error) => Some(error),
+            OpenError::Failed(failure) => Some(failure),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for SubmitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SubmitError::NotApplied(refusal) => write!(f, "the command was not applied: {refusal}"),
+            SubmitError::Invalid(why) => {
+                write!(f, "the command was not applied: {why}; correct its serde attributes")
+            }
+            SubmitError::Unknown(why) => write!(
+                f,
+                "the command may or may not be applied: {why}. Submit it again only if applying it \
+                 twice does no harm"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for RemoveError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RemoveError::Refused(why) => write!(f, "the member was not removed: {why}"),
+            RemoveError::Unknown(why) => {
+                write!(
+                    f,
+                    "the member may or may not be removed: {why}; {NO_MAJORITY}, and try again"
+                )
+            }
+        }
+    }
+}
+
+impl fmt::Display for ProposalRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ProposalRefusal::NotLeader { .. } => f.write_str(NOT_LEADER),
+            ProposalRefusal::Transferring { to } => {
+                write!(f, "{to} is taking over leadership; try again in a moment")
+            }
+            ProposalRefusal::TooLarge { bytes, bytes_max } => write!(
+                f,
+                "it has {bytes} bytes, and {bytes_max} are allowed; split it, or raise \
+                 `Config::entry_bytes_max`"
+            ),
+            ProposalRefusal::Busy => f.write_str(BUSY),
+            ProposalRefusal::NoSpace => f.write_str("the leader's disk is full; make room on it"),
+            ProposalRefusal::Deadline => write!(f, "no leader took it in time; {NO_MAJORITY}"),
+            ProposalRefusal::Stopped => f.write_str(STOPPED),
+        }
+    }
+}
+
+impl fmt::Display for ReadRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ReadRefusal::NotLeader { .. } => {
+                f.write_str("no leader could confirm the read; try again in a moment")
+            }
+            ReadRefusal::Busy => f.write_str(BUSY),
+            ReadRefusal::Deadline => write!(f, "the read was not confirmed in time; {NO_MAJORITY}"),
+            ReadRefusal::Stopped => f.write_str(STOPPED),
+        }
+    }
+}
+
+impl fmt::Display for UnknownCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            UnknownCause::Deadline => "it reached the log, but was not applied here in time",
+            UnknownCause::CoveredBySnapshot => "this node received a snapshot instead of the entry",
+            UnknownCause::Stopped => "the node has stopped",
+            UnknownCause::Failed => "the node has failed",
+        })
+    }
+}
+
+impl fmt::Display for MembershipRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MembershipRefusal::NotLeader { .. } => f.write_str(NOT_LEADER),
+            MembershipRefusal::NotReady => {
+                f.write_str("the leader is new, or hands over; try again in a moment")
+            }
+            MembershipRefusal::InProgress { since } => {
+                write!(f, "another change is in progress since entry {since}; try again after it")
+            }
+            MembershipRefusal::NoSuchMember { id } => write!(f, "{id} is not a member"),
+            MembershipRefusal::InUse { by } => {
+                write!(f, "the member {by} has the same name or address; choose another")
+            }
+            MembershipRefusal::TooMany { members_max } => {
+                write!(f, "a cluster has at most {members_max} members; remove one first")
+            }
+            MembershipRefusal::LastVoter => {
+                f.write_str("it is the only voter; let another node join and catch up first")
+            }
+            MembershipRefusal::NoQuorum { voters, needed, reached } => write!(
+                f,
+                "{reached} of {voters} voters answer, but {needed} are needed; start more of them"
+            ),
+            MembershipRefusal::Stopped => f.write_str(STOPPED),
+        }
+    }
+}
+
+impl fmt::Display for MembershipFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MembershipFailure::Refused(refusal) => write!(f, "{refusal}"),
+            MembershipFailure::NotApplied => f.write_str("the leader has changed; try again"),
+            MembershipFailure::Unknown(cause) => {
+                write!(f, "the change may or may not be made: {cause}; repeating it does no harm")
+            }
+        }
+    }
+}
+
+impl fmt::Display for TransferFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            TransferFailure::NotLeader => NOT_LEADER,
+            TransferFailure::NoSuchVoter => "only another voter can take over leadership",
+            TransferFailure::TimedOut => {
+                "the other node did not take over in time; check that it runs"
+            }
+            TransferFailure::InProgress => "another transfer is in progress; wait for its end",
+            TransferFailure::Stopped => STOPPED,
+        })
+    }
+}
+
+impl fmt::Display for SnapshotFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SnapshotFailure::NothingNew => f.write_str("the newest snapshot is up to date"),
+            SnapshotFailure::InProgress | SnapshotFailure::Restoring => {
+                f.write_str("a snapshot is being written or restored; try again after that")
+            }
+            SnapshotFailure::Failed(why) => write!(f, "the snapshot could not be written: {why}"),
+            SnapshotFailure::Stopped => f.write_str(STOPPED),
+        }
+    }
+}
+
+impl Error for SubmitError {}
+impl Error for RemoveError {}
+impl Error for ProposalRefusal {}
+impl Error for ReadRefusal {}
+impl Error for MembershipRefusal {}
+impl Error for MembershipFailure {}
+impl Error for TransferFailure {}
+impl Error for SnapshotFailure {}

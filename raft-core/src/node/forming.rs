@@ -1,0 +1,102 @@
+//! Makes a fresh data directory part of a cluster. Which cluster that is, is decided in `bootstrap`.
+
+use std::sync::Arc;
+
+use super::errors::OpenError;
+use super::options::check_storage;
+use crate::bootstrap::{BootstrapDecision, cluster_id_of};
+use crate::membership::Membership;
+use crate::storage::meta::DataDir;
+use crate::storage::{Storage, StorageOptions};
+use crate::types::{ClusterId, Entry, HardState, Index, LogPosition, Payload, Term};
+
+/// Writes the final decision of a [`Bootstrap`](crate::bootstrap::Bootstrap) to a fresh data
+/// directory, by [`form`] or [`join`].
+pub fn store_decision(
+    dir: &mut DataDir,
+    decision: &BootstrapDecision,
+    options: &StorageOptions,
+) -> Result<ClusterId, OpenError> {
+    match decision {
+        BootstrapDecision::Form(formation) | BootstrapDecision::Adopt(formation) => {
+            form(dir, &formation.membership, options)
+        }
+        BootstrapDecision::Join(cluster) => join(dir, *cluster, options).map(|()| *cluster),
+        BootstrapDecision::Wait(why) => Err(OpenError::NoCluster(why.clone())),
+    }
+}
+
+/// Makes a fresh data directory part of the new cluster with this `membership`: writes the
+/// membership into a new log, as entry `1@1`, and syncs it; then writes the cluster id into META
+/// and syncs that. Every member does the same with the same membership. If the process dies in
+/// between, the directory is still fresh.
+///
+/// The ids must be the random ones of the directories. With fixed ids, a node that has lost its disk
+/// would vote again under its old id, and acknowledged writes could be lost.
+/// [`Node::open_member`](super::Node::open_member) takes care of this.
+///
+/// # Errors
+/// When the node of this directory is not in the membership, or belongs to a cluster already.
+pub fn form(
+    dir: &mut DataDir,
+    membership: &Membership,
+    options: &StorageOptions,
+) -> Result<ClusterId, OpenError> {
+    check_can_form(dir, membership, options)?;
+    let cluster = cluster_id_of(membership);
+    let position = LogPosition::new(Index(1), Term(1));
+    let first = Entry { position, payload: Payload::Membership(membership.clone()) };
+    create_log(dir, cluster, options, HardState { term: Term(1), vote: None }, vec![first])?;
+    Ok(cluster)
+}
+
+/// Makes a fresh data directory part of an existing cluster, with an empty log: writes the cluster
+/// id into a new log, and then into META. The node gets everything else from the leader. Until then
+/// it may vote, but not campaign.
+///
+/// # Errors
+/// When the directory belongs to a cluster already.
+pub fn join(
+    dir: &mut DataDir,
+    cluster: ClusterId,
+    options: &StorageOptions,
+) -> Result<(), OpenError> {
+    check_fresh(dir, options)?;
+    create_log(dir, cluster, options, HardState::default(), Vec::new())
+}
+
+fn create_log(
+    dir: &mut DataDir,
+    cluster: ClusterId,
+    options: &StorageOptions,
+    hard_state: HardState,
+    entries: Vec<Entry>,
+) -> Result<(), OpenError> {
+    let mut meta = dir.meta().clone();
+    meta.cluster = Some(cluster);
+    Storage::create(Arc::clone(dir.disk()), &meta, options, (hard_state, entries))?;
+    Ok(dir.form(cluster)?)
+}
+
+/// Refuses unless the node of this directory can form a cluster with this membership.
+pub(super) fn check_can_form(
+    dir: &DataDir,
+    membership: &Membership,
+    options: &StorageOptions,
+) -> Result<(), OpenError> {
+    check_fresh(dir, options)?;
+    let id = dir.meta().node_id;
+    match membership.is_valid() && membership.contains(id) {
+        true => Ok(()),
+        false => Err(OpenError::Config(format!(
+            "the node of this data directory is {id}, which is not in the membership ({membership})"
+        ))),
+    }
+}
+
+fn check_fresh(dir: &DataDir, options: &StorageOptions) -> Result<(), OpenError> {
+    match dir.meta().cluster {
+        Some(cluster) => Err(OpenError::AlreadyFormed(cluster)),
+        None => check_storage(options),
+    }
+}

@@ -1,0 +1,172 @@
+//! Where the other nodes are. The membership has their addresses, but it may be out of date: this
+//! node may lag behind, and another may have moved.
+//!
+//! So a node that misses others calls them, and says who and where it is. The leader calls members
+//! that are silent, and a node without a leader calls all that it knows. This has three effects:
+//! - a node learns the address of a leader or candidate that is not in its log yet;
+//! - a node that has moved is found, and the leader records its new address;
+//! - a node that has lost its disk learns that a cluster expects it, and forms no new one.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::protocol::Caller;
+use super::{CHANGE_TIMEOUT, MemberNode};
+use crate::bootstrap::NodeState;
+use crate::consensus::event::MembershipChange;
+use crate::membership::{MEMBERS_MAX, Member, Membership};
+use crate::node::{Handle, NodeStatus, lock};
+use crate::state_machine::StateMachine;
+use crate::transport::MemberTransport;
+use crate::types::{ClusterId, NodeId};
+
+/// The pause between two rounds of calls. With the timeout of a call, it has to be shorter than
+/// [`listen_time`](crate::bootstrap::listen_time).
+const CALL_INTERVAL: Duration = Duration::from_millis(200);
+/// How many addresses are remembered. Removed members count too.
+const FOUND_MAX: usize = 4 * MEMBERS_MAX;
+
+/// The addresses that nodes have stated themselves.
+#[derive(Default)]
+pub(super) struct FoundAddresses {
+    /// The newest last.
+    nodes: Vec<Found>,
+    /// The last other cluster that took this node for one of its members.
+    foreign: Option<ClusterId>,
+}
+
+struct Found {
+    id: NodeId,
+    address: String,
+    /// Its address in the membership at that time. Once that changes, it is the newer one.
+    listed: Option<String>,
+}
+
+impl FoundAddresses {
+    pub(super) fn address_of(&self, id: NodeId, membership: &Membership) -> Option<String> {
+        let listed = membership.member(id).map(|member| &member.address);
+        let is_current = |found: &&Found| {
+            found.id == id && (listed.is_none() || listed == found.listed.as_ref())
+        };
+        self.nodes.iter().find(is_current).map(|found| &found.address).or(listed).cloned()
+    }
+}
+
+impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
+    /// A node has said that this is its address.
+    pub(super) fn found_at(&self, id: NodeId, address: String) {
+        let status = self.node.get().map(Handle::status);
+        let listed = status.and_then(|it| Some(it.core.membership.member(id)?.address.clone()));
+        let nodes = &mut lock(&self.found).nodes;
+        nodes.retain(|found| found.id != id);
+        if FOUND_MAX <= nodes.len() {
+            nodes.remove(0);
+        }
+        nodes.push(Found { id, address, listed });
+    }
+
+    /// Warns, once, that another cluster expects one of its members here.
+    pub(super) fn report_foreign_caller(&self, caller: &Caller) {
+        if lock(&self.found).foreign.replace(caller.cluster) != Some(caller.cluster) {
+            log::warn!(
+                "{} of another cluster, {}, expects a member at {}: if this node should be that member, \
+                 start it with an empty data directory",
+                caller.identity,
+                caller.cluster,
+                self.me.address
+            );
+        }
+    }
+}
+
+/// The `member` thread: runs until the node has ended.
+pub(super) fn run<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    node: &Handle<S>,
+    election_timeout: Duration,
+) {
+    let events = node.events();
+    let mut call_at = Instant::now();
+    loop {
+        let status = node.status();
+        if status.stopped || status.failed.is_some() {
+            return;
+        }
+        if call_at <= Instant::now() {
+            let is_silent = |id| election_timeout <= status.core.silent_for(id, node.now());
+            if status.leads() {
+                record_new_address(member, node, &status, is_silent);
+            }
+            call(member, to_call(member, &status, is_silent));
+            call_at = Instant::now() + CALL_INTERVAL;
+        }
+        // The end of the node is an event.
+        events.recv_timeout(call_at.saturating_duration_since(Instant::now()));
+    }
+}
+
+/// The addresses to call, and whether a member is expected at each.
+fn to_call<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    status: &NodeStatus,
+    is_silent: impl Fn(NodeId) -> bool,
+) -> BTreeMap<String, bool> {
+    let (membership, leader) = (&status.core.membership, status.leader());
+    let mut addresses = BTreeMap::new();
+    if status.core.removed {
+        return addresses;
+    }
+    if leader.is_none() {
+        addresses.extend(member.peers.iter().map(|peer| (peer.address.clone(), false)));
+    }
+    let is_missed = |id: &NodeId| leader.is_none() || (status.leads() && is_silent(*id));
+    let others = membership.members().map(|(id, _)| id).filter(|id| *id != member.me.node_id);
+    let found = lock(&member.found);
+    let missed = others.filter(is_missed).filter_map(|id| found.address_of(id, membership));
+    addresses.extend(missed.map(|address| (address, true)));
+    addresses
+}
+
+/// Calls all at once, so that a dead machine does not delay the calls to the others.
+fn call<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    addresses: BTreeMap<String, bool>,
+) {
+    let call_one = |address: String, expects_member| {
+        let Ok(hello) = member.hello_at(&address, expects_member) else { return };
+        if member.cluster.get().is_some_and(|it| hello.state == NodeState::Formed { cluster: *it })
+        {
+            member.found_at(hello.identity.node_id, hello.identity.address);
+        }
+    };
+    thread::scope(|scope| {
+        for (address, expects_member) in addresses {
+            let thread = thread::Builder::new().name("member".to_owned());
+            // Without a thread the call is made in the next round.
+            let _ = thread.spawn_scoped(scope, move || call_one(address, expects_member));
+        }
+    });
+}
+
+/// The leader records the address of a member that answers at another one than is listed.
+fn record_new_address<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    node: &Handle<S>,
+    status: &NodeStatus,
+    is_silent: impl Fn(NodeId) -> bool,
+) {
+    let membership = &status.core.membership;
+    let moved = membership.members().filter(|(id, _)| !is_silent(*id)).find_map(|(id, listed)| {
+        let address = match id == member.me.node_id {
+            true => member.me.address.clone(),
+            false => lock(&member.found).address_of(id, membership)?,
+        };
+        (address != listed.address).then(|| (id, Member { name: listed.name.clone(), address }))
+    });
+    if let Some((id, member)) = moved {
+        let deadline = Some(Instant::now() + CHANGE_TIMEOUT);
+        // The calls must not wait for this. If it fails, the next round tries again.
+        drop(node.change_membership(MembershipChange::Update { id, member }, deadline));
+    }
+}

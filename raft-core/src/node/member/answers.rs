@@ -1,0 +1,176 @@
+//! What a member answers to the requests of other nodes. Whether a node is added or removed is
+//! decided in `bootstrap` and `consensus`.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::protocol::{Answer, Caller, Request};
+use super::{CHANGE_ANSWER_TIMEOUT, CHANGE_TIMEOUT, CHECK_INTERVAL, MemberNode};
+use crate::bootstrap::{Identity, MissingMajority, PeerSpec, admit, check_removal};
+use crate::consensus::event::{MembershipChange, MembershipRefusal};
+use crate::membership::LearnerGoal;
+use crate::node::{Handle, lock};
+use crate::replica::MembershipFailure;
+use crate::state_machine::StateMachine;
+use crate::transport::MemberTransport;
+use crate::types::NodeId;
+
+/// How long the other voters may take to answer before one of them is removed.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) fn answer<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    request: Request,
+    commands: Vec<Bytes>,
+) -> Answer {
+    match request {
+        Request::Hello(caller) => {
+            caller.into_iter().for_each(|caller| called_by(member, caller));
+            Answer::Hello(member.hello().into())
+        }
+        Request::Admit { node, votes, is_forwarded } => add(member, node, votes, is_forwarded),
+        Request::Remove { leader, id } => remove(member, leader, id),
+        Request::Place { leader, .. } => {
+            match as_leader(member, leader).map(|it| it.place(commands)) {
+                Some(Ok(placed)) => Answer::Placed(placed),
+                // The sender takes this as an unknown outcome.
+                Some(Err(why)) => Answer::Refused(why.to_string()),
+                None => not_leader(member),
+            }
+        }
+    }
+}
+
+/// Remembers where the caller is. If it expects a member here and this node is new, then this node
+/// was that member, and has lost its disk.
+fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
+    match (member.cluster.get(), &member.bootstrap) {
+        (Some(cluster), _) if *cluster != caller.cluster => {
+            if caller.expects_member {
+                member.report_foreign_caller(&caller);
+            }
+            return;
+        }
+        (None, Some(bootstrap)) if caller.expects_member => {
+            let peer = PeerSpec { name: None, address: caller.identity.address.clone() };
+            lock(bootstrap).called_by(member.clock.now(), peer);
+        }
+        _ => {}
+    }
+    member.found_at(caller.identity.node_id, caller.identity.address);
+}
+
+/// Adds a node if this one leads, and otherwise passes the request on to the leader, once.
+fn add<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    new: Identity,
+    votes: bool,
+    is_forwarded: bool,
+) -> Answer {
+    let (Some(node), Some(cluster)) = (member.node.get(), member.cluster.get()) else {
+        return not_leader(member);
+    };
+    match node.status().leader() {
+        Some(leader) if leader == node.id() => {}
+        Some(leader) if !is_forwarded => {
+            let request = Request::Admit { node: new, votes, is_forwarded: true };
+            let answer = member.ask_member(leader, &request, &[], CHANGE_ANSWER_TIMEOUT / 2);
+            return answer.unwrap_or_else(|why| Answer::NotNow(format!("the leader: {why}")));
+        }
+        _ => {
+            return Answer::NotNow(
+                "the cluster has no leader: start a majority of its members".into(),
+            );
+        }
+    }
+    let (id, address) = (new.node_id, &new.address);
+    let hello = match member.hello_at(address, false) {
+        Ok(hello) if hello.identity.node_id == id => hello,
+        Ok(hello) => {
+            return Answer::Refused(format!("the node at {address} is {}", hello.identity));
+        }
+        Err(why) => return Answer::NotNow(format!("the leader does not reach {address}: {why}")),
+    };
+    let (status, now) = (node.status(), node.now());
+    // Only the leader knows how long a member has been silent.
+    if !status.leads() {
+        return not_leader(member);
+    }
+    let silent_for = |id| status.core.silent_for(id, now);
+    match admit(&hello, *cluster, &status.core.membership, votes, silent_for) {
+        Ok((member, goal)) => {
+            if let LearnerGoal::Replacement(old) = goal {
+                log::warn!("{new} takes the place of {old}, which does not answer any more");
+            }
+            change(node, MembershipChange::Add { id, member, goal })
+        }
+        Err(why) => Answer::NotNow(why),
+    }
+}
+
+/// Removes a member if this node is `leader`, and waits until the change is complete.
+pub(super) fn remove<S: StateMachine, T: MemberTransport>(
+    member: &MemberNode<S, T>,
+    leader: NodeId,
+    id: NodeId,
+) -> Answer {
+    let Some(node) = as_leader(member, leader) else { return not_leader(member) };
+    let (began, asked_at) = (Instant::now(), node.now());
+    // Another node may lead by now, and have added it.
+    if node.read_barrier(Some(began + CHANGE_TIMEOUT)).wait().is_err() {
+        return not_leader(member);
+    }
+    loop {
+        let status = node.status();
+        if !status.leads() {
+            return not_leader(member);
+        }
+        let has_answered = |id| status.has_answered_since(id, asked_at);
+        match check_removal(&status.core.membership, id, has_answered) {
+            Ok(())
+                if !status.core.committed_membership.contains(id)
+                    && !status.core.membership.contains(id) =>
+            {
+                return Answer::Done;
+            }
+            Ok(()) => break,
+            Err(MissingMajority { voters, needed, reached })
+                if VOTERS_TIMEOUT <= began.elapsed() =>
+            {
+                return Answer::Refused(
+                    MembershipRefusal::NoQuorum { voters, needed, reached }.to_string(),
+                );
+            }
+            Err(_) => thread::sleep(CHECK_INTERVAL),
+        }
+    }
+    match change(node, MembershipChange::Remove(id)) {
+        // If that was a joint membership, the leader appends another one.
+        Answer::Done if node.status().core.committed_membership.contains(id) => {
+            Answer::NotNow("the removal has begun".to_owned())
+        }
+        answer => answer,
+    }
+}
+
+fn change<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer {
+    use MembershipRefusal::{InUse, LastVoter, NoQuorum, TooMany};
+    match node.change_membership(change, Some(Instant::now() + CHANGE_TIMEOUT)).wait() {
+        Ok(_) => Answer::Done,
+        Err(MembershipFailure::Refused(
+            why @ (InUse { .. } | TooMany { .. } | LastVoter | NoQuorum { .. }),
+        )) => Answer::Refused(why.to_string()),
+        Err(why) => Answer::NotNow(why.to_string()),
+    }
+}
+
+/// The running node, if it is the one that the sender takes for the leader.
+fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
+    member.node.get().filter(|node| node.id() == leader)
+}
+
+fn not_leader<S: StateMachine, T>(member: &MemberNode<S, T>) -> Answer {
+    Answer::NotNow(format!("{} does not lead", member.me))
+}

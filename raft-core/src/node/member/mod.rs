@@ -1,0 +1,362 @@
+//! A node as a member of a cluster: it finds or forms the cluster, answers the requests of other
+//! nodes, and keeps track of their addresses.
+//!
+//! The rules are in `bootstrap`, which kv-daemon uses too. These files send the requests, read the
+//! clock, and write the decision.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `options.rs` | the settings |
+//! | `discovery.rs` | a new node forms a cluster, or joins one |
+//! | `protocol.rs` | requests and answers as bytes |
+//! | `answers.rs` | what a node answers; the leader adds and removes members |
+//! | `addresses.rs` | where the other nodes are; calls to silent members |
+
+mod addresses;
+mod answers;
+mod discovery;
+mod options;
+mod protocol;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+pub use options::{Discovery, MemberOptions};
+
+use self::addresses::FoundAddresses;
+use self::protocol::{Answer, Caller, Request};
+use super::clock::Clock;
+use super::errors::{OpenError, RemoveError};
+use super::forming::store_decision;
+use super::handle::Handle;
+use super::open::{Node, OpenedNode, open_disk, random_bits};
+use super::submit::Placement;
+use super::{lock, worker};
+use crate::bootstrap::{
+    Bootstrap, BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec, Wording,
+    check_restart, identities_of,
+};
+use crate::consensus::event::ProposalRefusal;
+use crate::membership::LearnerGoal;
+use crate::message::Message;
+use crate::state_machine::StateMachine;
+use crate::storage::disk::Disk;
+use crate::storage::meta::DataDir;
+use crate::transport::{Endpoint, MemberTransport, RequestError};
+use crate::types::{ClusterId, NodeId};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// How long another node may take to say who it is.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader may take to add or remove a member, and how long others wait for that.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long the leader may take to append a batch: this, and a second for each MiB.
+const PLACE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the status is checked while a change of the membership is awaited.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A node and its transport, from before it has a cluster until it stops.
+struct MemberNode<S: StateMachine, T> {
+    me: Identity,
+    transport: T,
+    /// The other addresses in its options.
+    peers: Vec<PeerSpec>,
+    /// The clock of `bootstrap`.
+    clock: Clock,
+    /// Set if the data directory was fresh.
+    bootstrap: Option<Mutex<Bootstrap>>,
+    /// Set when the cluster is stored in the data directory.
+    cluster: OnceLock<ClusterId>,
+    /// Set when the node runs.
+    node: OnceLock<Handle<S>>,
+    found: Mutex<FoundAddresses>,
+}
+
+/// What a [`Node`] needs of its [`MemberNode`], whatever the transport.
+pub(super) trait RunningMember: Send + Sync {
+    /// Asks the leader once to remove a member.
+    fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
+    fn close(&self);
+}
+
+impl<S: StateMachine> Node<S> {
+    /// Starts a member of a cluster in this directory. Start it the same way every time; what
+    /// happens depends on the directory:
+    ///
+    /// | the directory | what happens | this call returns |
+    /// |---|---|---|
+    /// | has data | the node continues; the members are those in its log | at once |
+    /// | is new, like those of all other members | they form the cluster | when all of them have been started |
+    /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
+    /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when it has replaced it |
+    ///
+    /// So to form a cluster within one process, call this on one thread for each member. A new node
+    /// gives up after [`MemberOptions::join_timeout`], and the error says what it has waited for.
+    ///
+    /// No acknowledged command is lost as long as a majority of the voters keeps its directory.
+    /// Never start a node on a *copy* of a directory, or on an old backup of it: it would have
+    /// forgotten its votes. Use an empty one.
+    ///
+    /// `state` is the state before the first command. [The top of the crate](crate) has an example.
+    pub fn open_member(
+        dir: impl AsRef<Path>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+    ) -> Result<Node<S>, OpenError> {
+        Node::open_member_on(open_disk(dir.as_ref())?, options, state, transport)
+    }
+
+    /// Like [`open_member`](Node::open_member), on any disk: an encrypted one, or a
+    /// [`SimulatedDisk`](crate::storage::simulated_disk::SimulatedDisk) in a test.
+    pub fn open_member_on(
+        disk: Arc<dyn Disk>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
+    ) -> Result<Node<S>, OpenError> {
+        let address = transport.address();
+        let peers = options.peers(&address)?;
+        let dir = DataDir::open(disk, options.name.as_deref(), random_bits())?;
+        options.node.check(dir.meta().node_id)?;
+        let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
+        let (clock, cluster) = (Clock::start(), dir.meta().cluster);
+        let bootstrap =
+            cluster.is_none().then(|| discovery::begin(&me, &peers, &options, clock.now()));
+        let member = Arc::new(MemberNode {
+            me,
+            transport,
+            peers,
+            clock,
+            bootstrap: bootstrap.map(Mutex::new),
+            cluster: cluster.map(OnceLock::from).unwrap_or_default(),
+            node: OnceLock::new(),
+            found: Mutex::default(),
+        });
+        member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
+        let mut node = member.start(dir, options, state).inspect_err(|_| member.close())?;
+        node.member = Some(member);
+        Ok(node)
+    }
+
+    /// Removes a member from the cluster, and waits until that is committed. Works on every node
+    /// that was started by [`open_member`](Node::open_member). The removed node can then be stopped,
+    /// and its directory deleted. `status().core.membership.members()` lists the ids and addresses.
+    ///
+    /// To add a member, start it with [`MemberOptions::join`].
+    pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {
+        let Some(member) = &self.member else {
+            return Err(RemoveError::Refused("start this node with Node::open_member".to_owned()));
+        };
+        let began = Instant::now();
+        loop {
+            let result = match self.status().leader() {
+                Some(leader) => member.request_removal(leader, id),
+                None => Err(RemoveError::Unknown("there is no leader".to_owned())),
+            };
+            let is_late = self.shared.request_timeout <= began.elapsed();
+            match result {
+                // A removed node finds no leader any more.
+                Err(_) if id == self.id() && self.status().core.removed => return Ok(()),
+                Err(RemoveError::Unknown(_)) if !is_late => thread::sleep(CHECK_INTERVAL),
+                result => return result,
+            }
+        }
+    }
+}
+
+impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
+    /// Finds a cluster if the directory has none, and starts the node. The transport listens.
+    fn start(
+        self: &Arc<Self>,
+        mut dir: DataDir,
+        options: MemberOptions,
+        state: S,
+    ) -> Result<Node<S>, OpenError> {
+        let mut has_joined = false;
+        if let Some(bootstrap) = &self.bootstrap {
+            let decision = discovery::run(self, bootstrap, &options)?;
+            has_joined = matches!(decision, BootstrapDecision::Join(_));
+            let cluster = store_decision(&mut dir, &decision, &options.node.storage)?;
+            self.cluster.get_or_init(|| cluster);
+        }
+        let election_timeout = options.node.config.election_timeout_min;
+        let opened = OpenedNode::read(options.node, dir)?;
+        let (peers, join) = match options.discovery {
+            Discovery::Form(_) => (&self.peers[..], &[][..]),
+            Discovery::Join(_) | Discovery::JoinAsReader(_) => (&[][..], &self.peers[..]),
+        };
+        // `addresses` has the leader record a new address.
+        let restart = check_restart(&self.me, peers, join, &opened.membership(), Wording::OPTIONS);
+        if let Some(warning) = restart.warning {
+            log::warn!("{warning}");
+        }
+        let mut node = Node::start(opened, state, self.transport.clone())?;
+        self.node.get_or_init(|| node.handle());
+        // Weak, because the member has a handle of the node.
+        let member = Arc::downgrade(self);
+        node.shared.submissions.forward.get_or_init(|| {
+            Box::new(move |leader, commands| match member.upgrade() {
+                Some(member) => member.forward(leader, commands),
+                None => Err(RequestError::NotSent("the node has stopped".to_owned())),
+            })
+        });
+        let (member, handle) = (Arc::clone(self), node.handle());
+        let run = move || addresses::run(&member, &handle, election_timeout);
+        node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
+        if has_joined {
+            self.wait_until_joined(&node, options.join_timeout)?;
+        }
+        Ok(node)
+    }
+
+    /// Waits until this node has the entry that adds it, and has taken the place of the voter that
+    /// it replaces. Until then the cluster could not afford to lose another node.
+    fn wait_until_joined(&self, node: &Handle<S>, timeout: Duration) -> Result<(), OpenError> {
+        loop {
+            let status = node.status();
+            if let Some(failure) = &status.failed {
+                return Err(OpenError::Failed(failure.clone()));
+            }
+            let (members, id) = (&status.core.committed_membership, self.me.node_id);
+            let is_replacing =
+                matches!(members.learners().get(&id), Some(LearnerGoal::Replacement(_)));
+            if members.contains(id) && !members.is_joint() && !is_replacing {
+                return Ok(());
+            }
+            if timeout <= self.clock.now().since(Default::default()) {
+                log::warn!("{} was added to its cluster, and is still catching up", self.me);
+                return Ok(());
+            }
+            thread::sleep(CHECK_INTERVAL);
+        }
+    }
+
+    /// What this node says about itself.
+    fn hello(&self) -> Hello {
+        let cluster = match (self.cluster.get(), &self.bootstrap) {
+            (Some(cluster), _) => *cluster,
+            (None, Some(bootstrap)) => return lock(bootstrap).hello(),
+            (None, None) => unreachable!("a node without a cluster looks for one"),
+        };
+        let status = self.node.get().map(Handle::status);
+        Hello {
+            identity: self.me.clone(),
+            state: NodeState::Formed { cluster },
+            set: status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default(),
+            peers: self.peers.iter().map(PeerSpec::to_string).collect(),
+            protocol: PROTOCOL,
+            version: VERSION.to_owned(),
+        }
+    }
+
+    /// Asks the node at this address who it is. `expects_member`: our membership lists the address.
+    fn hello_at(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
+        let caller = |cluster: &ClusterId| Caller {
+            identity: self.me.clone(),
+            cluster: *cluster,
+            expects_member,
+        };
+        let request = Request::Hello(self.cluster.get().map(caller));
+        match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
+            Answer::Hello(hello) => hello.check(),
+            other => Err(other.unexpected()),
+        }
+    }
+
+    /// Takes a batch of submitted commands to the leader.
+    fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> Placement {
+        let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
+        let timeout = PLACE_TIMEOUT + Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
+        match self.ask_member(leader, &Request::Place { leader, lengths }, &commands, timeout)? {
+            Answer::Placed(placed) if placed.len() == commands.len() => Ok(placed),
+            Answer::NotNow(_) => {
+                Ok(vec![Err(ProposalRefusal::NotLeader { leader: None }); commands.len()])
+            }
+            other => Err(RequestError::NoAnswer(other.unexpected())),
+        }
+    }
+
+    fn ask_member(
+        &self,
+        id: NodeId,
+        request: &Request,
+        commands: &[Bytes],
+        timeout: Duration,
+    ) -> Result<Answer, RequestError> {
+        let unknown = || RequestError::NotSent(format!("the address of {id} is not known yet"));
+        self.ask(&self.address_of(id).ok_or_else(unknown)?, request, commands, timeout)
+    }
+
+    fn ask(
+        &self,
+        address: &str,
+        request: &Request,
+        commands: &[Bytes],
+        timeout: Duration,
+    ) -> Result<Answer, RequestError> {
+        let answer = self.transport.request(address, request.encode(commands), timeout)?;
+        Answer::decode(&answer).map_err(|why| RequestError::NoAnswer(why.to_string()))
+    }
+}
+
+impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
+    fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError> {
+        let answer = match leader == self.me.node_id {
+            true => Ok(answers::remove(self, leader, id)),
+            false => {
+                self.ask_member(leader, &Request::Remove { leader, id }, &[], CHANGE_ANSWER_TIMEOUT)
+            }
+        };
+        match answer.map_err(|error| RemoveError::Unknown(error.to_string()))? {
+            Answer::Done => Ok(()),
+            Answer::Refused(why) => Err(RemoveError::Refused(why)),
+            other => Err(RemoveError::Unknown(other.unexpected())),
+        }
+    }
+
+    fn close(&self) {
+        self.transport.close();
+    }
+}
+
+impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
+    fn id(&self) -> NodeId {
+        self.me.node_id
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.cluster.get().copied()
+    }
+
+    fn address_of(&self, peer: NodeId) -> Option<String> {
+        let status = self.node.get()?.status();
+        lock(&self.found).address_of(peer, &status.core.membership)
+    }
+
+    fn receive(&self, messages: Vec<Message>) {
+        if let Some(node) = self.node.get() {
+            node.receive(messages);
+        }
+    }
+
+    fn answer(&self, request: Bytes) -> Bytes {
+        match Request::decode(&request) {
+            Ok((request, commands)) => answers::answer(self, request, commands).encode(),
+            Err(why) => {
+                Answer::Refused(format!("{why}; run the same version on all nodes")).encode()
+            }
+        }
+    }
+
+    fn peer_down(&self, peer: NodeId) {
+        if let Some(node) = self.node.get() {
+            node.peer_down(peer);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The settings of a member: how it finds its cluster, and the check that they are valid.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::bootstrap::address::canonical;
+use crate::bootstrap::{ADDRESS_BYTES_MAX, PeerSpec};
+use crate::membership::MEMBERS_MAX;
+use crate::node::{NodeOptions, OpenError};
+
+/// The settings of [`Node::open_member`](crate::node::Node::open_member). Begin with
+/// [`form`](MemberOptions::form) or [`join`](MemberOptions::join); the other fields have defaults.
+#[derive(Clone, Debug)]
+pub struct MemberOptions {
+    /// How a node with a new directory finds its cluster. A node that has data uses the members in
+    /// its log, and these addresses only to look for members that have moved.
+    pub discovery: Discovery,
+    /// A name for people, in logs and in the membership: 1 to 63 bytes, different for each member,
+    /// and the same at each start. Default: the node's id. A node that has lost its disk *and* its
+    /// address replaces the member with its name, once that has been silent for 30 s.
+    pub name: Option<String>,
+    /// How long a node with a new directory tries to form or join a cluster. Default 60 s.
+    /// [`Duration::MAX`]: for ever.
+    pub join_timeout: Duration,
+    /// How long a node with a new directory waits before it agrees to form a cluster, because it may
+    /// be a member that has lost its disk, and the others may be about to call. Default: 700 ms and
+    /// two election timeouts, which is 1.5 s. Zero is for tests.
+    pub form_after: Option<Duration>,
+    /// Timeouts, limits and sizes.
+    pub node: NodeOptions,
+}
+
+/// How a node with a new directory finds its cluster. Addresses are `host:port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Discovery {
+    /// See [`MemberOptions::form`].
+    Form(Vec<String>),
+    /// See [`MemberOptions::join`].
+    Join(Vec<String>),
+    /// Like `Join`, but the node never votes or leads. It has all data, and serves reads and
+    /// submissions like any member, but a commit never waits for it.
+    JoinAsReader(Vec<String>),
+}
+
+impl MemberOptions {
+    /// For the first members of a cluster. Give each the same list: the addresses of all of them,
+    /// its own included. The cluster forms when all have been started once; after that a majority is
+    /// enough. A list with only the node's own address forms a cluster of one, which others can join.
+    ///
+    /// Once they have, put them on the list too. Otherwise, if this node loses its disk while they are
+    /// down, nothing tells it that it had a cluster, and it forms a new, empty one.
+    pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
+        MemberOptions::new(Discovery::Form(owned(members)))
+    }
+
+    /// For a node that is added to a running cluster: the addresses of one or more members. The node
+    /// gets all data, and then becomes a voter. Only a cluster of one waits for two new nodes, because
+    /// two voters would stop when either fails.
+    pub fn join(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
+        MemberOptions::new(Discovery::Join(owned(members)))
+    }
+
+    /// The defaults, with this way to find the cluster.
+    pub fn new(discovery: Discovery) -> MemberOptions {
+        MemberOptions {
+            discovery,
+            name: None,
+            join_timeout: Duration::from_secs(60),
+            form_after: None,
+            node: NodeOptions::default(),
+        }
+    }
+
+    /// The addresses without the node's `own`, or what is wrong with them.
+    pub(super) fn peers(&self, own: &str) -> Result<Vec<PeerSpec>, OpenError> {
+        let (Discovery::Form(all) | Discovery::Join(all) | Discovery::JoinAsReader(all)) =
+            &self.discovery;
+        if !(1..=MEMBERS_MAX).contains(&all.len()) {
+            return Err(OpenError::Config(format!(
+                "name 1 to {MEMBERS_MAX} members, not {}",
+                all.len()
+            )));
+        }
+        let parse = |address: &str| match address.len() <= ADDRESS_BYTES_MAX {
+            true => address.parse::<PeerSpec>().map_err(OpenError::Config),
+            false => {
+                Err(OpenError::Config(format!("an address has at most {ADDRESS_BYTES_MAX} bytes")))
+            }
+        };
+        parse(own)?;
+        let mut peers = all.iter().map(|address| parse(address)).collect::<Result<Vec<_>, _>>()?;
+        let distinct: BTreeSet<String> =
+            peers.iter().map(|peer| canonical(&peer.address)).collect();
+        if distinct.len() < peers.len() {
+            return Err(OpenError::Config(format!(
+                "{all:?} has an address twice; members on one machine need different ports"
+            )));
+        }
+        peers.retain(|peer| canonical(&peer.address) != canonical(own));
+        if peers.is_empty() && !matches!(self.discovery, Discovery::Form(_)) {
+            return Err(OpenError::Config(format!(
+                "{own} cannot join itself: name another member"
+            )));
+        }
+        Ok(peers)
+    }
+}
+
+fn owned(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    addresses.into_iter().map(|address| address.as_ref().to_owned()).collect()
+}

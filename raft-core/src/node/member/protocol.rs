@@ -1,0 +1,152 @@
+//! The requests between members and their answers, as bytes. A request is an encoded head, followed
+//! by the commands of a batch; an answer is a head alone. The transport has checked that the bytes
+//! are complete and unchanged.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::bootstrap::{Hello, Identity, NodeState};
+use crate::codec::{decode_head, decode_value, encode_value};
+use crate::consensus::event::ProposalRefusal;
+use crate::node::submit::BATCH_COMMANDS_MAX;
+use crate::state_machine::Malformed;
+use crate::types::{ClusterId, LogPosition, NodeId};
+
+/// Variants are numbered in this order: add new ones at the end.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Who are you? A node that has a cluster also says who it is.
+    Hello(Option<Caller>),
+    /// Add this node to your cluster.
+    Admit { node: Identity, votes: bool, is_forwarded: bool },
+    /// Remove a member. `leader` is the node that is meant: another may have its address by now.
+    Remove { leader: NodeId, id: NodeId },
+    /// Append the commands that follow, which have these lengths.
+    Place { leader: NodeId, lengths: Vec<u64> },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Caller {
+    pub(super) identity: Identity,
+    pub(super) cluster: ClusterId,
+    /// Whether its membership lists the address that it calls.
+    pub(super) expects_member: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Answer {
+    Hello(FlatHello),
+    Done,
+    /// The request was not carried out, and repeating it is of no use.
+    Refused(String),
+    /// The request may be repeated. If it was a batch, nothing of it was appended.
+    NotNow(String),
+    Placed(Vec<Result<LogPosition, ProposalRefusal>>),
+}
+
+/// A [`Hello`], whose own serde attributes are for JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct FlatHello {
+    identity: Identity,
+    cluster: Option<ClusterId>,
+    digest: Option<ClusterId>,
+    set: Vec<Identity>,
+    peers: Vec<String>,
+    protocol: u32,
+    version: String,
+}
+
+impl Request {
+    pub(super) fn encode(&self, commands: &[Bytes]) -> Bytes {
+        let mut bytes = encode_value(self);
+        commands.iter().for_each(|command| bytes.extend_from_slice(command));
+        bytes.freeze()
+    }
+
+    /// The request, and its commands. Each is copied, because a slice would keep all of `bytes` in
+    /// memory for as long as its entry exists.
+    pub(super) fn decode(bytes: &[u8]) -> Result<(Request, Vec<Bytes>), Malformed> {
+        let (request, used) = decode_head(bytes, "a request")?;
+        let (mut rest, mut commands) = (&bytes[used..], Vec::new());
+        match &request {
+            Request::Hello(Some(Caller { identity: node, .. })) | Request::Admit { node, .. } => {
+                node.check().map_err(|why| Malformed(format!("a request with {why}")))?;
+            }
+            Request::Place { lengths, .. } if BATCH_COMMANDS_MAX < lengths.len() => {
+                return Err(Malformed(format!("a batch of {} commands", lengths.len())));
+            }
+            Request::Place { lengths, .. } => {
+                for length in lengths {
+                    let command = usize::try_from(*length).ok().and_then(|it| rest.split_off(..it));
+                    let command =
+                        command.ok_or_else(|| Malformed::new("a batch that ends too early"))?;
+                    commands.push(Bytes::copy_from_slice(command));
+                }
+            }
+            Request::Hello(None) | Request::Remove { .. } => {}
+        }
+        match rest.len() {
+            0 => Ok((request, commands)),
+            left => Err(Malformed(format!("a request with {left} bytes after it"))),
+        }
+    }
+}
+
+impl Answer {
+    pub(super) fn encode(&self) -> Bytes {
+        encode_value(self).freeze()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Answer, Malformed> {
+        decode_value(bytes, "an answer")
+    }
+
+    /// The text for an answer that is not the one that was hoped for.
+    pub(super) fn unexpected(self) -> String {
+        match self {
+            Answer::Refused(why) | Answer::NotNow(why) => why,
+            _ => "the answer does not fit the request".to_owned(),
+        }
+    }
+}
+
+impl From<Hello> for FlatHello {
+    fn from(hello: Hello) -> FlatHello {
+        let Hello { identity, state, set, peers, protocol, version } = hello;
+        let (cluster, digest) = match state {
+            NodeState::Formed { cluster } => (Some(cluster), None),
+            NodeState::Fresh { digest } => (None, digest),
+        };
+        FlatHello { identity, cluster, digest, set, peers, protocol, version }
+    }
+}
+
+impl FlatHello {
+    /// The hello, if it is within the limits.
+    pub(super) fn check(self) -> Result<Hello, String> {
+        let FlatHello { identity, cluster, digest, set, peers, protocol, version } = self;
+        let state =
+            cluster.map_or(NodeState::Fresh { digest }, |cluster| NodeState::Formed { cluster });
+        let hello = Hello { identity, state, set, peers, protocol, version };
+        hello.check().map(|()| hello)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_decoded_only_if_its_lengths_fit_its_bytes() {
+        let commands = [Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")];
+        let place =
+            |lengths: &[u64]| Request::Place { leader: NodeId(1), lengths: lengths.to_vec() };
+        let bytes = place(&[3, 0, 5]).encode(&commands);
+        assert_eq!(Request::decode(&bytes), Ok((place(&[3, 0, 5]), commands.to_vec())));
+        (0..bytes.len()).for_each(|end| assert!(Request::decode(&bytes[..end]).is_err()));
+        let too_many = [&[8][..], &[0; BATCH_COMMANDS_MAX]].concat();
+        for lengths in [&[3, 0, 4][..], &[3, 0, u64::MAX], &too_many] {
+            assert!(Request::decode(&place(lengths).encode(&commands)).is_err());
+        }
+    }
+}

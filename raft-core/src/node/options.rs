@@ -1,0 +1,86 @@
+//! The settings of a node, and the check that they are valid.
+
+use std::time::Duration;
+
+use super::errors::OpenError;
+use super::inbox::InboxLimits;
+use super::open::random_bits;
+use crate::config::Config;
+use crate::storage::StorageOptions;
+use crate::types::NodeId;
+
+/// The settings of a node. [`NodeOptions::default`] is safe, and right for most programs.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// The core's settings: timeouts, sizes, when to take snapshots. Leave `id` at 0: a node has the
+    /// random id of its directory, and any other is refused. `seed` is mixed with new random bits
+    /// at each start.
+    pub config: Config,
+    /// The log's settings. `seed` is mixed with new random bits at each start.
+    pub storage: StorageOptions,
+    /// How long [`submit`](super::Handle::submit) and [`read`](super::Handle::read) try before they
+    /// give up. Default 10 s. Shorter: requests fail during an election. Longer: callers wait longer
+    /// while there is no majority.
+    pub request_timeout: Duration,
+    /// How many events may wait for a pass.
+    pub inbox: InboxLimits,
+    /// The maximum number of proposals that may wait for an answer, and also of reads. Default
+    /// 131,072. Fewer: requests are refused sooner. More: more memory while no quorum answers.
+    pub waiting_max: usize,
+    /// A sync slower than this is logged and counted. Default 100 ms.
+    pub slow_sync: Duration,
+    /// Whether a thread that proposes or reads may run the pass itself if there is no other
+    /// request, instead of waking another thread for it. Default `false`. This makes a single
+    /// client faster. But the state machine, and functions and wakers of other clients, then run
+    /// within [`propose`](super::Handle::propose) and [`read`](super::Handle::read): a caller that holds a lock
+    /// which one of them needs deadlocks.
+    pub step_on_caller: bool,
+}
+
+impl Default for NodeOptions {
+    fn default() -> NodeOptions {
+        NodeOptions {
+            config: Config::new(NodeId(0)),
+            storage: StorageOptions::new(random_bits()),
+            request_timeout: Duration::from_secs(10),
+            inbox: InboxLimits::default(),
+            waiting_max: 131_072,
+            slow_sync: Duration::from_millis(100),
+            step_on_caller: false,
+        }
+    }
+}
+
+impl NodeOptions {
+    /// Refuses settings with which the node `id` could not work.
+    pub(super) fn check(&self, id: NodeId) -> Result<(), OpenError> {
+        let refuse = |why: &str| Err(OpenError::Config(why.to_owned()));
+        if ![NodeId(0), id].contains(&self.config.id) {
+            return refuse(
+                "leave `config.id` at 0: a node has the random id of its data directory",
+            );
+        }
+        if let Some(fault) = self.config.first_error() {
+            return refuse(fault);
+        }
+        let InboxLimits { messages_max, proposals_max, reads_max, .. } = self.inbox;
+        if [messages_max, proposals_max, reads_max, self.waiting_max].contains(&0) {
+            return refuse("`waiting_max` and the counts of `inbox` must be larger than zero");
+        }
+        if self.request_timeout.is_zero() {
+            return refuse("`request_timeout` must be longer than zero");
+        }
+        check_storage(&self.storage)
+    }
+}
+
+/// Refuses sizes with which no log can be written.
+pub(super) fn check_storage(options: &StorageOptions) -> Result<(), OpenError> {
+    let (first, max) = (options.segment_bytes_first, options.segment_bytes_max);
+    if 16 << 10 <= first && first <= max && first % 4096 == 0 && max % 4096 == 0 {
+        return Ok(());
+    }
+    Err(OpenError::Config(format!(
+        "segments of {first} to {max} bytes: both must be multiples of 4096, in this order, and at least 16 KiB"
+    )))
+}

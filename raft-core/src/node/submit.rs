@@ -1,0 +1,446 @@
+//! Takes submitted commands to the leader, and finds out what became of them.
+//!
+//! ```text
+//! queued --- one batch at a time ---> sent --- the leader names a position ---> appended
+//!   ^                                  |                                          |
+//!   '--- refused, or never sent -------'---- another entry was committed there ---'
+//! ```
+//!
+//! The leader answers a batch with positions, never with replies. This node applies every entry
+//! itself, so its own log tells it the outcome, and its own state machine the reply, even if the
+//! leader dies. A command is sent again only if it is certain that it was not applied.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Condvar, Mutex, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::errors::SubmitError;
+use super::handle::Handle;
+use super::replies::Replies;
+use super::submission::{Stage, Submitter};
+use super::{lock, wait_timeout};
+use crate::consensus::event::ProposalRefusal;
+use crate::proposals::UnknownCause;
+use crate::state_machine::StateMachine;
+use crate::transport::RequestError;
+use crate::types::{Index, LogPosition, NodeId, Time};
+
+/// The limits of a batch. A single command may be larger.
+pub(super) const BATCH_COMMANDS_MAX: usize = 4096;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The pause before a batch is tried again, and between two checks of the deadlines.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How many replies are kept while the answer to a batch is awaited.
+const RECENT_MAX: usize = 1 << 16;
+
+/// The answer to a batch: the position of each command, or why the leader refused it.
+pub(crate) type Placement = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
+
+/// Sends a batch to another node, and waits for the answer.
+type Forward = Box<dyn Fn(NodeId, Vec<Bytes>) -> Placement + Send + Sync>;
+
+/// The submitted commands of a node that have no result yet.
+pub(crate) struct Submissions<R> {
+    count_max: usize,
+    bytes_max: u64,
+    state: Mutex<State<R>>,
+    /// Wakes the `submit` thread.
+    changed: Condvar,
+    /// Unset if the transport of the node carries no requests.
+    pub(super) forward: OnceLock<Forward>,
+}
+
+struct State<R> {
+    queued: VecDeque<Pending<R>>,
+    appended: BTreeMap<LogPosition, Pending<R>>,
+    /// While a batch is sent: the replies since then. An entry may be applied here before the
+    /// leader's answer says that it is ours.
+    recent: Option<BTreeMap<LogPosition, R>>,
+    /// The last entry that this node has applied.
+    applied: LogPosition,
+    /// Up to here, entries may have been applied without their replies being seen.
+    skipped: Index,
+    /// The number and the size of the commands in all stages.
+    count: usize,
+    bytes: u64,
+    ended: Option<UnknownCause>,
+    /// Results that are given out when the lock is released, because they wake other code.
+    results: Vec<(Submitter<R>, Ended<R>)>,
+}
+
+type Ended<R> = Result<(LogPosition, R), SubmitError>;
+
+struct Pending<R> {
+    command: Bytes,
+    deadline: Time,
+    /// The error if it is still queued at its deadline.
+    refusal: ProposalRefusal,
+    submitter: Submitter<R>,
+}
+
+/// The `submit` thread: runs until the node has ended.
+pub(super) fn run<S: StateMachine>(node: &Handle<S>) {
+    let submissions = &node.shared.submissions;
+    let mut check_at = Time(0);
+    while submissions.wait_for_work() {
+        if check_at <= node.now() {
+            submissions.change(|state| state.expire(node.now()));
+            check_at = node.now() + PAUSE;
+        }
+        if !send_batch(node) {
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+/// Sends what is queued to the leader. Returns `false` if something has to be tried again.
+fn send_batch<S: StateMachine>(node: &Handle<S>) -> bool {
+    let submissions = &node.shared.submissions;
+    let Some(leader) = node.status().leader() else { return false };
+    let batch = submissions.change(State::take_batch);
+    if batch.is_empty() {
+        return true;
+    }
+    let commands: Vec<Bytes> = batch.iter().map(|it| it.command.clone()).collect();
+    let placement = match submissions.forward.get() {
+        _ if leader == node.id() => node.place(commands),
+        Some(forward) => forward(leader, commands),
+        None => {
+            let refused =
+                SubmitError::NotApplied(ProposalRefusal::NotLeader { leader: Some(leader) });
+            submissions.change(|state| state.fail_batch(batch, &refused));
+            return true;
+        }
+    };
+    submissions.change(|state| state.placed(batch, placement))
+}
+
+impl<R> Submissions<R> {
+    pub(super) fn new(count_max: usize, bytes_max: u64) -> Submissions<R> {
+        let state = State {
+            queued: VecDeque::new(),
+            appended: BTreeMap::new(),
+            recent: None,
+            applied: LogPosition::ORIGIN,
+            skipped: Index::ZERO,
+            count: 0,
+            bytes: 0,
+            ended: None,
+            results: Vec::new(),
+        };
+        let (state, changed) = (Mutex::new(state), Condvar::new());
+        Submissions { count_max, bytes_max, state, changed, forward: OnceLock::new() }
+    }
+
+    pub(super) fn add(&self, command: Bytes, deadline: Time, submitter: Submitter<R>) {
+        let was_idle = self.change(|state| {
+            state.count += 1;
+            state.bytes += command.len() as u64;
+            let pending =
+                Pending { command, deadline, refusal: ProposalRefusal::Deadline, submitter };
+            let is_full = self.count_max < state.count || self.bytes_max < state.bytes;
+            if state.ended.is_some() {
+                state.refuse(pending, ProposalRefusal::Stopped);
+            } else if is_full && 1 < state.count {
+                state.refuse(pending, ProposalRefusal::Busy);
+            } else {
+                state.queued.push_back(pending);
+            }
+            state.queued.len() == 1
+        });
+        if was_idle {
+            self.changed.notify_one();
+        }
+    }
+
+    /// A pass has produced these replies. `applied` is the last entry in the state, if the state is
+    /// usable; `skipped` the last one of a snapshot that replaces it.
+    pub(super) fn applied(
+        &self,
+        replies: Replies<R>,
+        applied: Option<LogPosition>,
+        skipped: Option<Index>,
+    ) {
+        self.change(|state| {
+            replies.rest().for_each(|(at, reply)| state.replied(at, reply));
+            state.applied = applied.unwrap_or(state.applied);
+            state.skipped = state.skipped.max(skipped.unwrap_or_default());
+            state.settle();
+        });
+    }
+
+    /// The node has ended: every command gets its result.
+    pub(super) fn end(&self, cause: UnknownCause) {
+        self.change(|state| {
+            state.ended = Some(cause);
+            state.settle();
+        });
+        self.changed.notify_one();
+    }
+
+    /// Waits until a command is queued, or deadlines have to be checked. `false`: the node has ended.
+    fn wait_for_work(&self) -> bool {
+        let mut state = lock(&self.state);
+        if state.queued.is_empty() && state.ended.is_none() {
+            let at_most = if state.appended.is_empty() { Duration::MAX } else { PAUSE };
+            state = wait_timeout(&self.changed, state, at_most);
+        }
+        state.ended.is_none()
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State<R>) -> T) -> T {
+        let mut state = lock(&self.state);
+        let changed = change(&mut state);
+        let results = std::mem::take(&mut state.results);
+        drop(state);
+        results.into_iter().for_each(|(submitter, result)| submitter.end(result));
+        changed
+    }
+}
+
+impl<R> State<R> {
+    fn take_batch(&mut self) -> Vec<Pending<R>> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(next) = self.queued.front() {
+            bytes += next.command.len();
+            if !batch.is_empty() && (BATCH_COMMANDS_MAX <= batch.len() || BATCH_BYTES_MAX < bytes) {
+                break;
+            }
+            next.submitter.set_stage(Stage::Sent);
+            batch.extend(self.queued.pop_front());
+        }
+        self.recent = (!batch.is_empty()).then(BTreeMap::new);
+        batch
+    }
+
+    /// Handles the answer to a batch. Returns `false` if something has to be tried again.
+    fn placed(&mut self, batch: Vec<Pending<R>>, placement: Placement) -> bool {
+        let placed = match placement {
+            Ok(placed) => placed,
+            Err(RequestError::NotSent(_)) => {
+                vec![Err(ProposalRefusal::NotLeader { leader: None }); batch.len()]
+            }
+            Err(RequestError::NoAnswer(why)) => {
+                let unknown = SubmitError::Unknown(format!("the leader did not answer ({why})"));
+                self.fail_batch(batch, &unknown);
+                return false;
+            }
+        };
+        assert_eq!(placed.len(), batch.len(), "each command of a batch has an answer");
+        let mut recent = self.recent.take().unwrap_or_default();
+        let mut is_done = true;
+        // Backwards, so that refused commands return to the front of the queue in their order.
+        for (mut pending, placed) in batch.into_iter().zip(placed).rev() {
+            match placed {
+                Ok(at) => match recent.remove(&at) {
+                    Some(reply) => self.finish(pending, Ok((at, reply))),
+                    None => {
+                        pending.submitter.set_stage(Stage::Appended(at));
+                        if let Some(other) = self.appended.insert(at, pending) {
+                            self.give_up(other, "the leader named its position twice");
+                        }
+                    }
+                },
+                Err(refusal @ (ProposalRefusal::TooLarge { .. } | ProposalRefusal::NoSpace)) => {
+                    self.refuse(pending, refusal);
+                }
+                Err(refusal) => {
+                    let is_busy = refusal == ProposalRefusal::Busy;
+                    pending.refusal = if is_busy { refusal } else { ProposalRefusal::Deadline };
+                    self.queue_again(pending);
+                    is_done = false;
+                }
+            }
+        }
+        self.settle();
+        is_done
+    }
+
+    fn fail_batch(&mut self, batch: Vec<Pending<R>>, error: &SubmitError) {
+        self.recent = None;
+        batch.into_iter().for_each(|pending| self.finish(pending, Err(error.clone())));
+    }
+
+    fn replied(&mut self, at: LogPosition, reply: R) {
+        if let Some(pending) = self.appended.remove(&at) {
+            return self.finish(pending, Ok((at, reply)));
+        }
+        let Some(recent) = &mut self.recent else { return };
+        recent.insert(at, reply);
+        if RECENT_MAX < recent.len()
+            && let Some((oldest, _)) = recent.pop_first()
+        {
+            self.skipped = self.skipped.max(oldest.index);
+        }
+    }
+
+    /// Handles the commands that can no longer get a reply at their position. Terms never decrease
+    /// along a log, so after an entry of a later term, none of an earlier term is committed.
+    fn settle(&mut self) {
+        while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
+            let (at, pending) = first.remove_entry();
+            if at.index <= self.skipped || at.term == self.applied.term {
+                self.give_up(pending, "this node fell behind, and has not seen the entry itself");
+            } else {
+                self.queue_again(pending);
+            }
+        }
+        let Some(cause) = self.ended else { return };
+        for pending in std::mem::take(&mut self.queued) {
+            self.refuse(pending, ProposalRefusal::Stopped);
+        }
+        for pending in std::mem::take(&mut self.appended).into_values() {
+            self.give_up(pending, &cause.to_string());
+        }
+    }
+
+    fn expire(&mut self, now: Time) {
+        if self.queued.iter().any(|it| it.deadline <= now) {
+            for pending in std::mem::take(&mut self.queued) {
+                match (pending.deadline <= now, pending.refusal) {
+                    (true, refusal) => self.refuse(pending, refusal),
+                    (false, _) => self.queued.push_back(pending),
+                }
+            }
+        }
+        let late = self.appended.iter().filter(|(_, pending)| pending.deadline <= now);
+        for at in late.map(|(at, _)| *at).collect::<Vec<_>>() {
+            let pending = self.appended.remove(&at).expect("it was just found");
+            self.give_up(pending, &UnknownCause::Deadline.to_string());
+        }
+    }
+
+    fn queue_again(&mut self, pending: Pending<R>) {
+        pending.submitter.set_stage(Stage::Queued);
+        self.queued.push_front(pending);
+    }
+
+    fn refuse(&mut self, pending: Pending<R>, refusal: ProposalRefusal) {
+        self.finish(pending, Err(SubmitError::NotApplied(refusal)));
+    }
+
+    fn give_up(&mut self, pending: Pending<R>, why: &str) {
+        self.finish(pending, Err(SubmitError::Unknown(why.to_owned())));
+    }
+
+    fn finish(&mut self, pending: Pending<R>, result: Ended<R>) {
+        self.count -= 1;
+        self.bytes -= pending.command.len() as u64;
+        self.results.push((pending.submitter, result));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::submission::{Submission, submission};
+    use super::*;
+    use crate::types::Term;
+
+    fn at(index: u64, term: u64) -> LogPosition {
+        LogPosition::new(Index(index), Term(term))
+    }
+
+    fn submit(all: &Submissions<u8>) -> Submission<u8> {
+        let (submitter, submission) = submission(Ok);
+        all.add(Bytes::from_static(b"command"), Time(100), submitter);
+        submission
+    }
+
+    /// A command that is on its way to the leader, and its batch.
+    fn sent() -> (Submissions<u8>, Submission<u8>, Vec<Pending<u8>>) {
+        let all = Submissions::new(2, 100);
+        let submission = submit(&all);
+        let batch = all.change(State::take_batch);
+        assert_eq!(submission.stage(), Stage::Sent);
+        (all, submission, batch)
+    }
+
+    /// A command that the leader has appended as `5@2`.
+    fn appended() -> (Submissions<u8>, Submission<u8>) {
+        let (all, submission, batch) = sent();
+        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        assert_eq!(submission.wait_until_appended(), Some(at(5, 2)));
+        (all, submission)
+    }
+
+    fn apply(all: &Submissions<u8>, at: LogPosition, reply: u8) {
+        all.change(|state| {
+            state.replied(at, reply);
+            state.applied = at;
+            state.settle();
+        });
+    }
+
+    fn result(mut submission: Submission<u8>) -> Result<u8, SubmitError> {
+        submission.wait_timeout(Duration::ZERO).expect("it has ended")
+    }
+
+    fn is_unknown(submission: Submission<u8>) -> bool {
+        matches!(result(submission), Err(SubmitError::Unknown(_)))
+    }
+
+    #[test]
+    fn an_entry_may_be_applied_before_the_leader_has_answered() {
+        let (all, submission, batch) = sent();
+        (4..=6).for_each(|index| apply(&all, at(index, 2), index as u8));
+        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        assert_eq!(submission.stage(), Stage::Applied(at(5, 2)));
+        assert_eq!(result(submission), Ok(5));
+    }
+
+    #[test]
+    fn a_replaced_command_is_queued_again() {
+        for replacement in [at(5, 3), at(4, 3)] {
+            let (all, submission) = appended();
+            apply(&all, at(3, 2), 0);
+            assert_eq!(submission.stage(), Stage::Appended(at(5, 2)));
+            apply(&all, replacement, 0);
+            assert_eq!(submission.stage(), Stage::Queued);
+        }
+    }
+
+    #[test]
+    fn a_command_that_a_snapshot_covers_is_not_sent_again() {
+        let (all, submission) = appended();
+        all.change(|state| state.skipped = Index(8));
+        apply(&all, at(9, 3), 0);
+        assert!(is_unknown(submission));
+    }
+
+    #[test]
+    fn a_command_whose_reply_was_not_kept_is_not_sent_again() {
+        let (all, submission, batch) = sent();
+        apply(&all, at(5, 2), 0);
+        (0..RECENT_MAX as u64).for_each(|later| apply(&all, at(6 + later, 3), 0));
+        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        assert!(is_unknown(submission));
+    }
+
+    #[test]
+    fn only_a_batch_that_was_not_sent_is_sent_again() {
+        let (all, submission, batch) = sent();
+        all.change(|state| state.placed(batch, Err(RequestError::NotSent("refused".into()))));
+        assert_eq!(submission.stage(), Stage::Queued);
+        let batch = all.change(State::take_batch);
+        all.change(|state| state.placed(batch, Err(RequestError::NoAnswer("reset".into()))));
+        assert!(is_unknown(submission));
+    }
+
+    #[test]
+    fn at_the_deadline_and_at_the_end_only_queued_commands_count_as_not_applied() {
+        for refusal in [ProposalRefusal::Deadline, ProposalRefusal::Stopped] {
+            let (all, in_log) = appended();
+            let queued = submit(&all);
+            assert_eq!(result(submit(&all)), Err(SubmitError::NotApplied(ProposalRefusal::Busy)));
+            match refusal {
+                ProposalRefusal::Deadline => all.change(|state| state.expire(Time(100))),
+                _ => all.end(UnknownCause::Stopped),
+            }
+            assert!(is_unknown(in_log));
+            assert_eq!(result(queued), Err(SubmitError::NotApplied(refusal)));
+            assert_eq!(all.change(|state| (state.count, state.bytes)), (0, 0));
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The checks of messages.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::recorder::{Addresses, Recorder, reply_to};
+use super::{BrokenRule, ensure, eventually, returns};
+use crate::membership::{Member, Membership};
+use crate::message::{Body, Message};
+use crate::node::lock;
+use crate::transport::{Endpoint, Transport};
+use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
+use crate::write::SnapshotMeta;
+
+/// A message may be lost, so it is sent again after this time.
+const RESEND_AFTER: Duration = Duration::from_millis(250);
+/// This many appends of 1 MiB are sent to a peer that takes none. No queue should hold them all.
+const FLOOD: u64 = 1024;
+const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
+
+/// A recorder with its transport. Dropping it ends both, as if their process had ended.
+struct Process(Arc<Recorder>);
+
+/// Checks the rules for messages, also of a transport that carries no requests. `start` connects a
+/// new transport to the node, and returns it with its address. Dropping the transport must close it.
+/// The nodes have the ids 1 and 2.
+pub fn check_messages<T: Transport>(
+    mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+) -> Result<(), BrokenRule> {
+    let addresses = Addresses::default();
+    let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
+    every_kind_arrives(&one, &two)?;
+    ensure(
+        lock(&one.0.down).is_empty() && lock(&two.0.down).is_empty(),
+        "a peer that runs is not reported as down",
+    )?;
+    a_stuck_peer_delays_nothing_else(&one, &two)?;
+
+    let to_unknown = Message { to: NodeId(9), ..message(2000, heartbeat()) };
+    one.send("`send` returns if the receiver is unknown", vec![to_unknown])?;
+    drop(two);
+    one.send("`send` returns if the receiver is dead", vec![message(2001, heartbeat())])?;
+    let two = Process::start(2, &addresses, &mut start);
+    let rule = "a peer is reached again after it has restarted at another address";
+    one.exchange(&two, rule, &message(2002, heartbeat()))?;
+    one.exchange(&two, rule, &message(2003, append(&Bytes::new())))?;
+    ensure(
+        lock(&two.0.received).iter().all(|it| it.to == two.0.id()),
+        "a message goes only to its receiver",
+    )
+}
+
+/// Checks what a transport *may* do: that it calls [`Endpoint::peer_down`] at a follower when the
+/// process of its leader ends. `start` is as for [`check_messages`].
+pub fn check_peer_down<T: Transport>(
+    mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+) -> Result<(), BrokenRule> {
+    let addresses = Addresses::default();
+    let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
+    one.exchange(&two, "a heartbeat and its reply arrive", &message(1, heartbeat()))?;
+    drop(one);
+    eventually("a peer that has ended is reported", || lock(&two.0.down).contains(&NodeId(1)))
+}
+
+fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
+    let large: Bytes = (0..251).collect::<Vec<u8>>().repeat(40_000).into();
+    let member = Member { name: "one".to_owned(), address: "one:1".to_owned() };
+    let membership = Membership::of_voters([(NodeId(1), member)]);
+    let meta =
+        SnapshotMeta { position: LAST, membership, body_bytes: 1 << 20, ..SnapshotMeta::default() };
+    let bodies = [
+        heartbeat(),
+        Body::PreVote { last: LAST },
+        Body::RequestVote { last: LAST, transfer: false },
+        Body::TimeoutNow { last: LAST },
+        Body::ReadIndex,
+        append(&large.slice(..10)),
+        append(&large),
+        Body::InstallSnapshot { meta, offset: 0, data: large.slice(..1 << 20) },
+    ];
+    let sent: Vec<Message> = (1..).zip(bodies).map(|(id, body)| message(id, body)).collect();
+    for message in &sent {
+        let rule = format!(
+            "a message of the kind {} arrives unchanged, and so does its reply",
+            message.body.kind()
+        );
+        one.exchange(two, &rule, message)?;
+    }
+    ensure(lock(&two.0.received).iter().all(|it| sent.contains(it)), "only what was sent arrives")
+}
+
+/// The thread that brings appends to `two` does not return, as if the state machine were busy.
+fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
+    let command = Bytes::from(vec![7; 1 << 20]);
+    let flood = 100..100 + FLOOD;
+    two.0.is_held.store(true, Ordering::SeqCst);
+    let first = message(99, append(&command));
+    one.send_until("an append arrives", &first, || two.has_received(&first))?;
+    let appends = flood.clone().map(|id| message(id, append(&command))).collect();
+    one.send("`send` returns while the receiver takes nothing", appends)?;
+    one.exchange(two, "heartbeats do not wait behind appends", &message(98, heartbeat()))?;
+    two.0.is_held.store(false, Ordering::SeqCst);
+    one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
+    let arrived = lock(&two.0.received).iter().filter(|it| flood.contains(&it.id)).count();
+    // A transport that delivers on the sender's thread has no queue.
+    ensure(!two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD, "queues are bounded")
+}
+
+impl Process {
+    fn start<T: Transport>(
+        id: u64,
+        addresses: &Addresses,
+        start: &mut impl FnMut(Arc<dyn Endpoint>) -> (String, T),
+    ) -> Process {
+        let node = Recorder::new(id, addresses);
+        let (address, transport) = start(node.clone());
+        lock(addresses).insert(node.id(), address);
+        *lock(&node.transport) = Some(Box::new(transport));
+        Process(node)
+    }
+
+    fn send(&self, rule: &str, messages: Vec<Message>) -> Result<(), BrokenRule> {
+        let node = Arc::clone(&self.0);
+        returns(rule, move || node.send(messages))
+    }
+
+    /// Sends a message until it has arrived at `other`, and its reply here.
+    fn exchange(&self, other: &Process, rule: &str, message: &Message) -> Result<(), BrokenRule> {
+        let reply = reply_to(message);
+        self.send_until(rule, message, || {
+            other.has_received(message) && reply.iter().all(|it| self.has_received(it))
+        })
+    }
+
+    fn send_until(
+        &self,
+        rule: &str,
+        message: &Message,
+        is_done: impl Fn() -> bool,
+    ) -> Result<(), BrokenRule> {
+        let (mut send_at, mut sent) = (Instant::now(), Ok(()));
+        eventually(rule, || {
+            if send_at <= Instant::now() {
+                sent = self
+                    .send("`send` returns at once, also within `receive`", vec![message.clone()]);
+                send_at = Instant::now() + RESEND_AFTER;
+            }
+            sent.is_err() || is_done()
+        })?;
+        sent
+    }
+
+    fn has_received(&self, message: &Message) -> bool {
+        lock(&self.0.received).contains(message)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.0.is_held.store(false, Ordering::SeqCst);
+        let node = Arc::clone(&self.0);
+        // A transport that is stuck in `send` has broken a rule already.
+        let _ = returns("", move || {
+            let transport = lock(&node.transport).take();
+            drop(transport);
+        });
+    }
+}
+
+fn message(id: u64, body: Body) -> Message {
+    Message { from: NodeId(1), to: NodeId(2), term: LAST.term, id, body }
+}
+
+fn heartbeat() -> Body {
+    Body::Heartbeat { round: 1, commit: Index(0), leader_commit: Index(0) }
+}
+
+fn append(command: &Bytes) -> Body {
+    let position = LogPosition::new(LAST.index.next(), LAST.term);
+    let entries = vec![Entry { position, payload: Payload::Command(command.clone()) }];
+    Body::Append { prev: LAST, entries, commit: Index(0) }
+}

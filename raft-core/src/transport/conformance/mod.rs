@@ -1,0 +1,101 @@
+//! Checks that a transport keeps [the rules](super). Run it in a test of your own transport:
+//!
+//! ```
+//! use raft_core::transport::{TcpTransport, conformance};
+//!
+//! conformance::check_member_transport(|| TcpTransport::bind("127.0.0.1:0").expect("a free port"))?;
+//! # Ok::<(), conformance::BrokenRule>(())
+//! ```
+//!
+//! The checks connect transports to nodes that only record and answer. They take a second or two,
+//! and up to 20 s to find that something never happens. They expect a network that works, as on one
+//! machine: they cannot show what a transport does when it is partitioned or gets damaged bytes.
+
+mod messages;
+mod recorder;
+mod requests;
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+pub use messages::{check_messages, check_peer_down};
+
+use super::{Endpoint, MemberTransport, Transport};
+use crate::message::Message;
+
+/// What has not happened after this time never will.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The rule that a transport has broken.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BrokenRule(pub String);
+
+/// Checks messages ([`check_messages`]) and requests. `bind` returns a new transport each time, at a
+/// new address.
+pub fn check_member_transport<T: MemberTransport>(
+    mut bind: impl FnMut() -> T,
+) -> Result<(), BrokenRule> {
+    check_messages(|node| listen(bind(), node))?;
+    requests::check_requests(bind)
+}
+
+/// Lets a [`MemberTransport`] listen, in the form that [`check_messages`] and [`check_peer_down`]
+/// need: it is closed when it is dropped.
+///
+/// # Panics
+/// When it cannot listen.
+pub fn listen<T: MemberTransport>(
+    transport: T,
+    node: Arc<dyn Endpoint>,
+) -> (String, impl Transport + use<T>) {
+    transport.listen(node).expect("a new transport can listen");
+    (transport.address(), CloseOnDrop(transport))
+}
+
+struct CloseOnDrop<T: MemberTransport>(T);
+
+impl<T: MemberTransport> Transport for CloseOnDrop<T> {
+    fn send(&mut self, messages: Vec<Message>) {
+        self.0.send(messages);
+    }
+}
+
+impl<T: MemberTransport> Drop for CloseOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+fn ensure(holds: bool, rule: &str) -> Result<(), BrokenRule> {
+    if holds { Ok(()) } else { Err(BrokenRule(rule.to_owned())) }
+}
+
+/// Waits until the condition holds.
+fn eventually(rule: &str, mut holds: impl FnMut() -> bool) -> Result<(), BrokenRule> {
+    let began = Instant::now();
+    while !holds() {
+        ensure(began.elapsed() < TIMEOUT, rule)?;
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+/// Runs `work` on another thread, so that a transport that blocks breaks a rule instead of the test.
+fn returns<R: Send + 'static>(
+    rule: &str,
+    work: impl FnOnce() -> R + Send + 'static,
+) -> Result<R, BrokenRule> {
+    let thread = thread::spawn(work);
+    eventually(rule, || thread.is_finished())?;
+    thread.join().map_err(|_| BrokenRule(format!("{rule}, without a panic")))
+}
+
+impl fmt::Display for BrokenRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the transport breaks this rule: {}", self.0)
+    }
+}
+
+impl Error for BrokenRule {}

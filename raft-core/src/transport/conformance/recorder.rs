@@ -1,0 +1,133 @@
+//! The node to which the checks connect a transport: it records what arrives, and answers it.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::message::{AppendResult, Body, Message};
+use crate::node::lock;
+use crate::transport::{Endpoint, Transport};
+use crate::types::{ClusterId, Index, NodeId};
+
+/// The request that is answered only when the node is released.
+pub(super) const SLOW: &[u8] = b"slow";
+
+pub(super) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
+
+thread_local! {
+    /// Whether this thread is in `send`. A transport may deliver on the sender's thread.
+    static IS_SENDING: Cell<bool> = const { Cell::new(false) };
+}
+
+pub(super) struct Recorder {
+    id: NodeId,
+    addresses: Addresses,
+    pub(super) transport: Mutex<Option<Box<dyn Transport>>>,
+    pub(super) received: Mutex<Vec<Message>>,
+    pub(super) requests: Mutex<Vec<Bytes>>,
+    pub(super) down: Mutex<Vec<NodeId>>,
+    /// While set, threads that bring an append or the slow request do not return.
+    pub(super) is_held: AtomicBool,
+    /// Whether a thread was kept like this.
+    pub(super) has_held: AtomicBool,
+}
+
+impl Recorder {
+    pub(super) fn new(id: u64, addresses: &Addresses) -> Arc<Recorder> {
+        Arc::new(Recorder {
+            id: NodeId(id),
+            addresses: Arc::clone(addresses),
+            transport: Mutex::default(),
+            received: Mutex::default(),
+            requests: Mutex::default(),
+            down: Mutex::default(),
+            is_held: AtomicBool::new(false),
+            has_held: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn send(&self, messages: Vec<Message>) {
+        let was_sending = IS_SENDING.replace(true);
+        if let Some(transport) = &mut *lock(&self.transport) {
+            transport.send(messages);
+        }
+        IS_SENDING.set(was_sending);
+    }
+
+    fn wait_while_held(&self) {
+        while self.is_held.load(Ordering::SeqCst) && !IS_SENDING.get() {
+            self.has_held.store(true, Ordering::SeqCst);
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Endpoint for Recorder {
+    fn id(&self) -> NodeId {
+        self.id
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        Some(ClusterId(0xc1))
+    }
+
+    fn address_of(&self, peer: NodeId) -> Option<String> {
+        lock(&self.addresses).get(&peer).cloned()
+    }
+
+    fn receive(&self, messages: Vec<Message>) {
+        for message in messages {
+            let (reply, is_append) =
+                (reply_to(&message), matches!(message.body, Body::Append { .. }));
+            lock(&self.received).push(message);
+            if is_append {
+                self.wait_while_held();
+            }
+            if let Some(reply) = reply {
+                self.send(vec![reply]);
+            }
+        }
+    }
+
+    /// The request, backwards.
+    fn answer(&self, request: Bytes) -> Bytes {
+        lock(&self.requests).push(request.clone());
+        if request == SLOW {
+            self.wait_while_held();
+        }
+        request.iter().rev().copied().collect()
+    }
+
+    fn peer_down(&self, peer: NodeId) {
+        lock(&self.down).push(peer);
+    }
+}
+
+/// What a node could reply to a message.
+pub(super) fn reply_to(message: &Message) -> Option<Message> {
+    let Message { from, to, term, id, .. } = *message;
+    let body = match &message.body {
+        Body::PreVote { .. } => {
+            Body::PreVoteReply { granted: true, request_term: term, removed: None }
+        }
+        Body::RequestVote { .. } => Body::VoteReply { granted: true },
+        Body::Append { prev, .. } => {
+            Body::AppendReply { result: AppendResult::Matched(prev.index.next()) }
+        }
+        Body::Heartbeat { round, .. } => {
+            let [matched, received, applied] = [Index(1); 3];
+            Body::HeartbeatReply { round: *round, matched, received, applied }
+        }
+        Body::InstallSnapshot { meta, .. } => {
+            Body::SnapshotReply { position: meta.position, next_offset: None }
+        }
+        Body::ReadIndex => Body::ReadIndexReply { index: Some(Index(7)) },
+        _ => return None,
+    };
+    Some(Message { from: to, to: from, term, id, body })
+}

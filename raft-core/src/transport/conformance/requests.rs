@@ -1,0 +1,56 @@
+//! The checks of requests.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::recorder::{Addresses, Recorder, SLOW};
+use super::{BrokenRule, CloseOnDrop, TIMEOUT, ensure, eventually, returns};
+use crate::node::lock;
+use crate::transport::{MemberTransport, RequestError};
+
+pub(super) fn check_requests<T: MemberTransport>(
+    mut bind: impl FnMut() -> T,
+) -> Result<(), BrokenRule> {
+    let (asking, asked) = (CloseOnDrop(bind()), CloseOnDrop(bind()));
+    let (node, address) = (Recorder::new(2, &Addresses::default()), asked.0.address());
+    let listening = asking.0.listen(Recorder::new(1, &Addresses::default()));
+    ensure(listening.and(asked.0.listen(node.clone())).is_ok(), "a new transport can listen")?;
+    let ask = |request: &[u8], timeout| {
+        let (transport, address) = (asking.0.clone(), address.clone());
+        let request = Bytes::copy_from_slice(request);
+        returns("a request returns after its timeout", move || {
+            transport.request(&address, request, timeout)
+        })
+    };
+    let is_answered = |request: &[u8]| {
+        Ok(ask(request, TIMEOUT)?.is_ok_and(|answer| answer.iter().eq(request.iter().rev())))
+    };
+    let large = (0..251).collect::<Vec<u8>>().repeat(20_000);
+    for request in [&b""[..], b"small", &large] {
+        ensure(is_answered(request)?, "a request and its answer arrive unchanged")?;
+    }
+
+    node.is_held.store(true, Ordering::SeqCst);
+    let slow = ask(SLOW, Duration::from_millis(200));
+    let meanwhile = is_answered(b"meanwhile");
+    node.is_held.store(false, Ordering::SeqCst);
+    let slow = slow?;
+    ensure(slow.is_err(), "a request without an answer is an error")?;
+    ensure(meanwhile?, "a slow request does not delay others")?;
+    ensure(is_answered(b"later")?, "a late answer is not taken for that of the next request")?;
+    let arrived = lock(&node.requests).clone();
+    let is_first = |(at, request): (usize, &Bytes)| !arrived[..at].contains(request);
+    ensure(arrived.iter().enumerate().all(is_first), "a request arrives at most once")?;
+    let is_honest =
+        matches!(slow, Err(RequestError::NoAnswer(_))) || !arrived.contains(&SLOW.into());
+    ensure(is_honest, "`NotSent` means that the request never arrives")?;
+
+    drop(asked);
+    eventually("`close` drops the endpoint", || Arc::strong_count(&node) == 1)?;
+    // The first requests may still find a connection that seems to be open.
+    let is_not_sent = || matches!(ask(b"closed", TIMEOUT), Ok(Err(RequestError::NotSent(_))));
+    eventually("a request to an address at which nobody listens is `NotSent`", is_not_sent)
+}

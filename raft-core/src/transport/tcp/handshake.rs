@@ -1,0 +1,197 @@
+//! The beginning of every connection: what it is for, and the proof that both ends know the secret.
+//!
+//! ```text
+//! opener   -> MAGIC | purpose u8 | has secret u8 | challenge 32
+//! acceptor -> MAGIC | purpose u8 | has secret u8 | challenge 32
+//! with a secret:
+//! opener   -> HMAC-SHA-256(secret, "opener" | both lines above)
+//! acceptor -> HMAC-SHA-256(secret, "acceptor" | both lines above)
+//! ```
+//!
+//! The opener proves itself first, so a stranger who connects gets nothing to guess the secret from.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use super::{Access, connect};
+
+/// The last byte is the version of everything that is sent over these connections.
+const MAGIC: &[u8; 8] = b"RAFTTCP1";
+const GREETING_BYTES: usize = MAGIC.len() + 2 + 32;
+type Greeting = [u8; GREETING_BYTES];
+
+/// What a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// Votes, heartbeats and read indexes.
+    Control,
+    Log,
+    Snapshots,
+    Requests,
+}
+
+/// A connection whose reads and writes together end at a deadline, however slowly bytes arrive.
+pub(super) struct Timed<'a> {
+    stream: &'a TcpStream,
+    began: Instant,
+    timeout: Duration,
+}
+
+/// Opens a connection.
+pub(super) fn open(
+    address: &str,
+    purpose: Purpose,
+    access: &Access,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
+    let stream = connect(address, timeout)?;
+    let mut timed = Timed::new(&stream, timeout);
+    let ours = greeting(purpose, access)?;
+    timed.write_all(&ours)?;
+    let (theirs, _) = read_greeting(&mut timed)?;
+    compare(&ours, &theirs)?;
+    #[cfg(feature = "secret")]
+    if let Access::Secret(secret) = access {
+        proof::write(&mut timed, secret, b"opener", [&ours, &theirs])?;
+        proof::check(&mut timed, secret, b"acceptor", [&ours, &theirs])?;
+    }
+    Ok(stream)
+}
+
+/// The other half of [`open`].
+pub(super) fn accept(
+    stream: &TcpStream,
+    access: &Access,
+    timeout: Duration,
+) -> io::Result<Purpose> {
+    stream.set_nodelay(true)?;
+    let mut timed = Timed::new(stream, timeout);
+    let (theirs, purpose) = read_greeting(&mut timed)?;
+    let ours = greeting(purpose, access)?;
+    timed.write_all(&ours)?;
+    compare(&ours, &theirs)?;
+    #[cfg(feature = "secret")]
+    if let Access::Secret(secret) = access {
+        proof::check(&mut timed, secret, b"opener", [&theirs, &ours])?;
+        proof::write(&mut timed, secret, b"acceptor", [&theirs, &ours])?;
+    }
+    Ok(purpose)
+}
+
+fn greeting(purpose: Purpose, access: &Access) -> io::Result<Greeting> {
+    let mut greeting = [0; GREETING_BYTES];
+    greeting[..MAGIC.len()].copy_from_slice(MAGIC);
+    greeting[MAGIC.len()] = purpose as u8;
+    match access {
+        Access::Loopback | Access::TrustedNetwork => {}
+        #[cfg(feature = "secret")]
+        Access::Secret(_) => {
+            greeting[MAGIC.len() + 1] = 1;
+            let challenge = &mut greeting[MAGIC.len() + 2..];
+            getrandom::fill(challenge).map_err(|error| io::Error::other(error.to_string()))?;
+        }
+    }
+    Ok(greeting)
+}
+
+fn read_greeting(from: &mut Timed<'_>) -> io::Result<(Greeting, Purpose)> {
+    use Purpose::{Control, Log, Requests, Snapshots};
+    let mut greeting = [0; GREETING_BYTES];
+    from.read_exact(&mut greeting)?;
+    let purpose = [Control, Log, Snapshots, Requests].get(usize::from(greeting[MAGIC.len()]));
+    match purpose.filter(|_| greeting.starts_with(MAGIC)) {
+        Some(purpose) => Ok((greeting, *purpose)),
+        None => Err(io::Error::other(
+            "the other end is no TcpTransport of this version: check the address",
+        )),
+    }
+}
+
+fn compare(ours: &Greeting, theirs: &Greeting) -> io::Result<()> {
+    match ours[MAGIC.len() + 1] == theirs[MAGIC.len() + 1] {
+        true => Ok(()),
+        false => Err(io::Error::other("only one end has a secret: give all members the same")),
+    }
+}
+
+#[cfg(feature = "secret")]
+mod proof {
+    use std::io::{self, Read, Write};
+
+    use hmac::{Hmac, KeyInit, Mac};
+    use sha2::Sha256;
+
+    use super::{Greeting, Timed};
+
+    pub(super) fn write(
+        to: &mut Timed<'_>,
+        secret: &[u8],
+        role: &[u8],
+        greetings: [&Greeting; 2],
+    ) -> io::Result<()> {
+        to.write_all(&mac(secret, role, greetings).finalize().into_bytes())
+    }
+
+    pub(super) fn check(
+        from: &mut Timed<'_>,
+        secret: &[u8],
+        role: &[u8],
+        greetings: [&Greeting; 2],
+    ) -> io::Result<()> {
+        let refused =
+            || io::Error::other("the other end has another secret: give all members the same");
+        let mut proof = [0; 32];
+        from.read_exact(&mut proof).map_err(|error| match error.kind() {
+            // This is how the acceptor refuses.
+            io::ErrorKind::UnexpectedEof => refused(),
+            _ => error,
+        })?;
+        // This takes the same time wherever the bytes differ.
+        mac(secret, role, greetings).verify_slice(&proof).map_err(|_| refused())
+    }
+
+    fn mac(secret: &[u8], role: &[u8], [opener, acceptor]: [&Greeting; 2]) -> Hmac<Sha256> {
+        let mac = Hmac::<Sha256>::new_from_slice(secret).expect("HMAC takes keys of any length");
+        mac.chain_update(role).chain_update(opener).chain_update(acceptor)
+    }
+}
+
+impl Timed<'_> {
+    pub(super) fn new(stream: &TcpStream, timeout: Duration) -> Timed<'_> {
+        Timed { stream, began: Instant::now(), timeout }
+    }
+
+    /// Repeats a read or write, which is given the time that is left, until it ends in time.
+    fn within(&self, mut attempt: impl FnMut(Duration) -> io::Result<usize>) -> io::Result<usize> {
+        loop {
+            let left = self.timeout.saturating_sub(self.began.elapsed());
+            if left.is_zero() {
+                let text = format!("no answer within {:?}", self.timeout);
+                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+            }
+            match attempt(left) {
+                Err(error) if super::has_timed_out(&error) => {}
+                result => return result,
+            }
+        }
+    }
+}
+
+impl Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut stream = self.stream;
+        self.within(|left| stream.set_read_timeout(Some(left)).and_then(|()| stream.read(buffer)))
+    }
+}
+
+impl Write for Timed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut stream = self.stream;
+        self.within(|left| stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes)))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,189 @@
+//! Accepts connections, reads the messages on them, and finds out whether a peer's process has ended
+//! when its connection breaks.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, BytesMut};
+
+use super::handshake::{self, Purpose};
+use super::{PING, PING_INTERVAL, Shared, connect, requests};
+use crate::codec::{FRAME_BYTES_MAX, FrameDecoder};
+use crate::membership::MEMBERS_MAX;
+use crate::node::lock;
+use crate::transport::Endpoint;
+use crate::types::NodeId;
+
+/// Three for the messages of each member, and some for its requests. More are closed at once.
+const CONNECTIONS_MAX: usize = 8 * MEMBERS_MAX;
+const READ_BYTES: usize = 64 << 10;
+/// A buffer that has grown beyond this is released once it is empty.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// The pauses before each attempt to connect to a peer whose connection broke. A dying process may
+/// still accept connections for a moment after its others broke.
+const PROBE_PAUSES_MILLIS: [u64; 4] = [0, 5, 20, 60];
+
+/// The listening socket, and the connections that it has accepted.
+pub(super) struct Listener {
+    local: SocketAddr,
+    /// Here until the thread takes it.
+    socket: Mutex<Option<TcpListener>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+    accepted: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
+}
+
+/// Starts the thread that accepts connections for this node.
+pub(super) fn start(shared: &Arc<Shared>, node: Arc<dyn Endpoint>) -> io::Result<()> {
+    let socket = lock(&shared.listener.socket).take();
+    let socket =
+        socket.ok_or_else(|| io::Error::other("a transport serves one node: bind a new one"))?;
+    *lock(&shared.node) = Some(node);
+    let for_thread = Arc::clone(shared);
+    let thread = thread::Builder::new().name("tcp-accept".to_owned());
+    let thread = thread.spawn(move || accept_all(&for_thread, &socket));
+    *lock(&shared.listener.thread) = Some(thread.inspect_err(|_| drop(lock(&shared.node).take()))?);
+    Ok(())
+}
+
+impl Listener {
+    pub(super) fn new(socket: TcpListener, local: SocketAddr) -> Listener {
+        let socket = Mutex::new(Some(socket));
+        Listener { local, socket, thread: Mutex::default(), accepted: Mutex::default() }
+    }
+
+    /// Frees the port, and closes the accepted connections. The node must have been removed.
+    pub(super) fn close(&self) {
+        drop(lock(&self.socket).take());
+        let mut own = self.local;
+        match own {
+            _ if !own.ip().is_unspecified() => {}
+            SocketAddr::V4(_) => own.set_ip(Ipv4Addr::LOCALHOST.into()),
+            SocketAddr::V6(_) => own.set_ip(Ipv6Addr::LOCALHOST.into()),
+        }
+        // Only a connection wakes a thread that waits for one. It is refused if another has done so.
+        let wake = || match TcpStream::connect_timeout(&own, Duration::from_secs(1)) {
+            Ok(_) => true,
+            Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+        };
+        let thread = lock(&self.thread).take();
+        if let Some(thread) = thread.filter(|_| wake()) {
+            let _ = thread.join();
+        }
+        for stream in lock(&self.accepted).values() {
+            // It may be closed already.
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+fn accept_all(shared: &Arc<Shared>, socket: &TcpListener) {
+    for (number, accepted) in (0..).zip(socket.incoming()) {
+        if shared.node().is_none() {
+            return;
+        }
+        if let Err(error) = accepted.and_then(|stream| start_reader(shared, number, stream)) {
+            log::warn!("cannot accept a connection at {}: {error}", shared.address);
+            thread::sleep(PING_INTERVAL);
+        }
+    }
+}
+
+fn start_reader(shared: &Arc<Shared>, number: u64, stream: TcpStream) -> io::Result<()> {
+    let mut accepted = lock(&shared.listener.accepted);
+    if CONNECTIONS_MAX <= accepted.len() {
+        return Err(io::Error::other(format!("{CONNECTIONS_MAX} are open already")));
+    }
+    let stream = Arc::new(stream);
+    let (shared, for_thread) = (Arc::clone(shared), Arc::clone(&stream));
+    thread::Builder::new().name("tcp-read".to_owned()).spawn(move || {
+        serve(&shared, &for_thread);
+        lock(&shared.listener.accepted).remove(&number);
+    })?;
+    accepted.insert(number, stream);
+    Ok(())
+}
+
+fn serve(shared: &Shared, stream: &TcpStream) {
+    let mut peer = None;
+    let purpose = handshake::accept(stream, &shared.options.access, shared.options.timeout);
+    let is_control = matches!(purpose, Ok(Purpose::Control));
+    let served = purpose.and_then(|purpose| match purpose {
+        Purpose::Requests => requests::answer_all(shared, stream),
+        _ => read_messages(shared, stream, &mut peer),
+    });
+    if let (Err(error), Ok(from)) = (served, stream.peer_addr()) {
+        // Connections break whenever a peer stops, and strangers must not fill the log.
+        let is_damage = error.kind() == io::ErrorKind::InvalidData;
+        let level = if is_damage { log::Level::Warn } else { log::Level::Debug };
+        log::log!(level, "closing the connection from {from}: {error}");
+    }
+    let _ = stream.shutdown(Shutdown::Both);
+    if let Some(peer) = peer.filter(|_| is_control) {
+        probe(shared, peer);
+    }
+}
+
+/// Passes messages to the node until the connection ends. `peer` is set to their sender.
+fn read_messages(
+    shared: &Shared,
+    mut stream: &TcpStream,
+    peer: &mut Option<NodeId>,
+) -> io::Result<()> {
+    // The sender pings, and gives up first.
+    stream.set_read_timeout(Some(shared.options.timeout * 5))?;
+    stream.set_write_timeout(Some(shared.options.timeout))?;
+    let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
+    let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_BYTES]);
+    let (mut confirmed_at, mut is_large) = (Instant::now(), false);
+    loop {
+        let read = match stream.read(&mut chunk) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read?,
+        };
+        let Some(node) = shared.node().filter(|_| 0 < read) else { return Ok(()) };
+        if PING_INTERVAL / 2 <= confirmed_at.elapsed() {
+            stream.write_all(&[0])?;
+            confirmed_at = Instant::now();
+        }
+        buffer.extend_from_slice(&chunk[..read]);
+        is_large |= KEPT_BYTES_MAX < buffer.len();
+        let mut messages = Vec::new();
+        loop {
+            while buffer.starts_with(&PING) {
+                buffer.advance(PING.len());
+            }
+            let decoded = decoder.decode(&mut buffer);
+            let decoded = decoded.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+            let Some((cluster, message)) = decoded else { break };
+            // Others are for a node that had this address before.
+            if node.cluster() == Some(cluster) && node.id() == message.to {
+                *peer = Some(message.from);
+                messages.push(message);
+            }
+        }
+        if buffer.is_empty() && std::mem::take(&mut is_large) {
+            buffer = BytesMut::new();
+        }
+        if !messages.is_empty() {
+            node.receive(messages);
+        }
+    }
+}
+
+/// Tells the node if nobody listens at the peer's address any more.
+fn probe(shared: &Shared, peer: NodeId) {
+    for pause in PROBE_PAUSES_MILLIS {
+        thread::sleep(Duration::from_millis(pause));
+        let Some(node) = shared.node() else { return };
+        let Some(address) = node.address_of(peer) else { return };
+        match connect(&address, shared.options.timeout).map_err(|error| error.kind()) {
+            Err(io::ErrorKind::ConnectionRefused) => return node.peer_down(peer),
+            Ok(_) | Err(io::ErrorKind::ConnectionReset) => {}
+            Err(_) => return,
+        }
+    }
+}

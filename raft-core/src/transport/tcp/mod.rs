@@ -1,0 +1,281 @@
+//! A transport over TCP, with the threads and sockets of the standard library.
+//!
+//! A node listens on one port. Each connection begins with a handshake (`handshake.rs`), and then
+//! has one purpose:
+//!
+//! | connection | carries | file |
+//! |---|---|---|
+//! | three to each peer | messages in one direction: votes and heartbeats, appends, snapshots | `sender.rs`, `listener.rs` |
+//! | as many as are needed at once | requests and their answers, one after the other | `requests.rs` |
+//!
+//! Each has its own thread at the receiver, and those for messages also at the sender. Nothing here
+//! makes a decision of Raft.
+
+mod handshake;
+mod listener;
+mod requests;
+mod sender;
+
+use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+use super::{Endpoint, MemberTransport, RequestError, Transport};
+use crate::bootstrap::PeerSpec;
+use crate::bootstrap::address::split_address;
+use crate::message::Message;
+use crate::node::lock;
+
+/// Connects the members of a cluster over TCP.
+///
+/// ```
+/// use raft_core::prelude::*;
+///
+/// // On one machine. Port 0 is any free port.
+/// let local = TcpTransport::bind("127.0.0.1:0")?;
+///
+/// // Between machines: listen on all interfaces, and say how the others reach this one.
+/// let options = TcpOptions {
+///     advertise: Some("node1.example.com:7000".into()),
+///     access: Access::TrustedNetwork, // or `Access::Secret`
+///     ..TcpOptions::default()
+/// };
+/// let public = TcpTransport::bind_with("0.0.0.0:0", options)?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// Heartbeats and votes have a connection of their own, so they never wait behind entries or
+/// snapshots. Queues are bounded, and every frame has a checksum. If a peer's process ends, that is
+/// noticed at once; if its machine or the network fails, after [`TcpOptions::timeout`]. Nothing is
+/// encrypted: see [`Access`].
+#[derive(Clone)]
+pub struct TcpTransport {
+    shared: Arc<Shared>,
+}
+
+/// The settings of a [`TcpTransport`].
+#[derive(Clone, Debug)]
+pub struct TcpOptions {
+    /// `host:port` at which the other nodes reach this one. Default: the address that it listens on.
+    pub advertise: Option<String>,
+    /// Who may connect. Default: [`Access::Loopback`].
+    pub access: Access,
+    /// How long connecting may take, and how long a peer may be silent before its connection is
+    /// replaced. Default 1 s, at least 500 ms. Shorter: connections over a slow network are closed
+    /// without need. Longer: a peer is reached later after a network failure.
+    pub timeout: Duration,
+    /// How many bytes of messages may wait for one connection; more are dropped. Default 16 MiB. A
+    /// single message is always accepted. Should be larger than
+    /// [`Config::inflight_bytes_max`](crate::config::Config::inflight_bytes_max).
+    pub queue_bytes_max: u64,
+}
+
+/// Who may connect to a [`TcpTransport`]. Whoever is connected can read and change all data of the
+/// cluster.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub enum Access {
+    /// Every process on this machine. The transport refuses to listen on other than a loopback
+    /// address.
+    #[default]
+    Loopback,
+    /// Everybody who reaches the port. For a network that only the members can use, such as a VPN.
+    TrustedNetwork,
+    /// Only nodes with the same secret of at least 16 *random* bytes. Needs the feature `secret`.
+    ///
+    /// When a connection opens, both ends prove that they know the secret (HMAC-SHA-256 of two random
+    /// challenges); the secret itself is never sent. This keeps out strangers who can connect to the
+    /// port, and nodes of other clusters.
+    ///
+    /// It does **not** encrypt, and does not protect the bytes after the handshake. Whoever can read
+    /// the traffic sees all data. Whoever can change or redirect it, or can listen at a member's
+    /// address, can take over a connection. And a stranger can still use up the connections that a
+    /// node accepts. If that matters, use a VPN such as WireGuard, or a transport with TLS.
+    #[cfg(feature = "secret")]
+    Secret(Vec<u8>),
+}
+
+/// What the threads of a transport share.
+struct Shared {
+    options: TcpOptions,
+    address: String,
+    /// Set from `listen` until `close`.
+    node: Mutex<Option<Arc<dyn Endpoint>>>,
+    listener: listener::Listener,
+    senders: sender::Senders,
+    idle: requests::IdleConnections,
+}
+
+/// How often the sender of messages shows that it is there, and checks that the receiver is.
+const PING_INTERVAL: Duration = Duration::from_millis(100);
+/// Sent between two frames. No frame begins like this, because its length would be 0.
+const PING: [u8; 4] = [0; 4];
+
+impl TcpTransport {
+    /// Listens at a loopback address such as `127.0.0.1:7001`, for a cluster on one machine.
+    pub fn bind(address: &str) -> io::Result<TcpTransport> {
+        TcpTransport::bind_with(address, TcpOptions::default())
+    }
+
+    /// Listens at `host:port`. Errors of the kind `InvalidInput` say which setting to change.
+    pub fn bind_with(address: &str, options: TcpOptions) -> io::Result<TcpTransport> {
+        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+        let (host, _) = split_address(address).ok_or_else(|| {
+            invalid(format!("{address:?} is not host:port, as in 127.0.0.1:7001"))
+        })?;
+        let socket = TcpListener::bind(address).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
+        })?;
+        let local = socket.local_addr()?;
+        options.check(local).map_err(invalid)?;
+        let address = options.advertise.clone().unwrap_or_else(|| match host.contains(':') {
+            true => format!("[{host}]:{}", local.port()),
+            false => format!("{host}:{}", local.port()),
+        });
+        let shared = Shared {
+            options,
+            address,
+            node: Mutex::new(None),
+            listener: listener::Listener::new(socket, local),
+            senders: sender::Senders::default(),
+            idle: requests::IdleConnections::default(),
+        };
+        Ok(TcpTransport { shared: Arc::new(shared) })
+    }
+
+    /// `host:port` at which the other nodes reach this one.
+    pub fn address(&self) -> String {
+        self.shared.address.clone()
+    }
+}
+
+impl Transport for TcpTransport {
+    fn send(&mut self, messages: Vec<Message>) {
+        sender::send(&self.shared, messages);
+    }
+}
+
+impl MemberTransport for TcpTransport {
+    fn address(&self) -> String {
+        TcpTransport::address(self)
+    }
+
+    fn listen(&self, node: Arc<dyn Endpoint>) -> io::Result<()> {
+        listener::start(&self.shared, node)
+    }
+
+    fn request(
+        &self,
+        address: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RequestError> {
+        requests::request(&self.shared, address, &request, timeout)
+    }
+
+    fn close(&self) {
+        let node = lock(&self.shared.node).take();
+        self.shared.listener.close();
+        self.shared.idle.clear();
+        drop(node);
+    }
+}
+
+impl Shared {
+    /// The node; `None` when the transport is closed, which ends all its threads.
+    fn node(&self) -> Option<Arc<dyn Endpoint>> {
+        lock(&self.node).clone()
+    }
+}
+
+impl TcpOptions {
+    fn check(&self, local: SocketAddr) -> Result<(), String> {
+        match &self.access {
+            Access::Loopback if !local.ip().is_loopback() => {
+                return Err(format!(
+                    "everybody who reaches {local} would control the cluster: use \
+                     TcpTransport::bind_with, and set `access` to Access::Secret (feature `secret`) \
+                     or Access::TrustedNetwork"
+                ));
+            }
+            #[cfg(feature = "secret")]
+            Access::Secret(secret) if secret.len() < 16 => {
+                return Err(format!(
+                    "the secret has {} bytes: use at least 16 random ones",
+                    secret.len()
+                ));
+            }
+            _ => {}
+        }
+        match &self.advertise {
+            Some(address) => drop(address.parse::<PeerSpec>()?),
+            None if local.ip().is_unspecified() => {
+                return Err(format!(
+                    "set `advertise` to the address at which others reach {local}"
+                ));
+            }
+            None => {}
+        }
+        if !(PING_INTERVAL * 5..=Duration::from_secs(3600)).contains(&self.timeout) {
+            return Err("`timeout` must be between 500 ms and an hour".to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl Default for TcpOptions {
+    fn default() -> TcpOptions {
+        TcpOptions {
+            advertise: None,
+            access: Access::Loopback,
+            timeout: Duration::from_secs(1),
+            queue_bytes_max: 16 << 20,
+        }
+    }
+}
+
+/// Does not print the secret.
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Access::Loopback => "Loopback",
+            Access::TrustedNetwork => "TrustedNetwork",
+            #[cfg(feature = "secret")]
+            Access::Secret(_) => "Secret(..)",
+        })
+    }
+}
+
+impl fmt::Debug for TcpTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "TcpTransport({})", self.shared.address)
+    }
+}
+
+/// Connects to the first IP address of the host that accepts. The error has the kind
+/// `ConnectionRefused` only if all of them have refused, or cannot be used on this machine.
+fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    use io::ErrorKind::{AddrNotAvailable, ConnectionRefused};
+    let mut errors = Vec::new();
+    for resolved in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&resolved, timeout) {
+            Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+            Err(error) => errors.push(error),
+        }
+    }
+    let telling = errors.into_iter().max_by_key(|error| match error.kind() {
+        AddrNotAvailable => 0,
+        ConnectionRefused => 1,
+        _ => 2,
+    });
+    Err(telling.unwrap_or_else(|| io::Error::other("the host has no IP address")))
+}
+
+/// Whether a read or write has only waited for as long as it was allowed to.
+fn has_timed_out(error: &io::Error) -> bool {
+    use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
+    matches!(error.kind(), WouldBlock | TimedOut | Interrupted)
+}

@@ -1,0 +1,146 @@
+//! Requests and their answers. A connection carries one at a time, and is kept for the next one. No
+//! request is ever sent twice.
+//!
+//! ```text
+//! request, answer    len u32 | CRC-32 of the bytes u32 | bytes          little-endian
+//! ```
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::Shared;
+use super::handshake::{self, Purpose, Timed};
+use crate::codec::FRAME_BYTES_MAX;
+use crate::membership::MEMBERS_MAX;
+use crate::node::lock;
+use crate::transport::RequestError;
+
+/// How long a connection is kept for the next request. On an older one it is more likely that the
+/// network has failed meanwhile, and then the fate of the request would be unknown.
+const KEPT_FOR: Duration = Duration::from_secs(1);
+/// How long the answering side waits for the whole next request, and to write an answer.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Shorter records are copied, so that they are written with one system call.
+const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// The connections that wait for the next request: address, connection, and since when.
+#[derive(Default)]
+pub(super) struct IdleConnections(Mutex<Vec<(String, TcpStream, Instant)>>);
+
+/// Sends a request, and waits for its answer.
+pub(super) fn request(
+    shared: &Shared,
+    address: &str,
+    request: &[u8],
+    timeout: Duration,
+) -> Result<Bytes, RequestError> {
+    let not_sent = |error: io::Error| RequestError::NotSent(error.to_string());
+    let options = &shared.options;
+    let stream = match shared.idle.take(address) {
+        Some(stream) => stream,
+        None => handshake::open(
+            address,
+            Purpose::Requests,
+            &options.access,
+            timeout.min(options.timeout),
+        )
+        .map_err(not_sent)?,
+    };
+    let mut timed = Timed::new(&stream, timeout);
+    // If this fails, the end of the request was not written, so it can never be answered.
+    write_record(&mut timed, request).map_err(not_sent)?;
+    let answer =
+        read_record(&mut timed).map_err(|error| RequestError::NoAnswer(error.to_string()))?;
+    if shared.node().is_some() {
+        shared.idle.keep(address, stream);
+    }
+    Ok(answer)
+}
+
+/// Answers the requests on an accepted connection until it ends.
+pub(super) fn answer_all(shared: &Shared, stream: &TcpStream) -> io::Result<()> {
+    loop {
+        let request = read_record(&mut Timed::new(stream, SERVE_TIMEOUT))?;
+        let Some(node) = shared.node() else { return Ok(()) };
+        let answer = node.answer(request);
+        drop(node);
+        write_record(&mut Timed::new(stream, SERVE_TIMEOUT), &answer)?;
+    }
+}
+
+impl IdleConnections {
+    /// A connection to this address that is still open, as far as this machine knows.
+    fn take(&self, address: &str) -> Option<TcpStream> {
+        let mut idle = lock(&self.0);
+        idle.retain(|(_, _, since)| since.elapsed() < KEPT_FOR);
+        let at = idle.iter().position(|(to, _, _)| to == address)?;
+        let (_, stream, _) = idle.swap_remove(at);
+        drop(idle);
+        stream.set_nonblocking(true).ok()?;
+        let is_open = stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
+        stream.set_nonblocking(false).ok()?;
+        is_open.then_some(stream)
+    }
+
+    fn keep(&self, address: &str, stream: TcpStream) {
+        let mut idle = lock(&self.0);
+        if idle.len() < MEMBERS_MAX {
+            idle.push((address.to_owned(), stream, Instant::now()));
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        lock(&self.0).clear();
+    }
+}
+
+fn write_record(to: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+    let len = check_len(bytes.len())?;
+    let (first, rest) = bytes.split_at(bytes.len().min(COPIED_BYTES_MAX));
+    to.write_all(&[&len.to_le_bytes(), &crc32fast::hash(bytes).to_le_bytes(), first].concat())?;
+    to.write_all(rest)
+}
+
+fn read_record(from: &mut impl Read) -> io::Result<Bytes> {
+    let mut head = [[0; 4]; 2];
+    from.read_exact(head.as_flattened_mut())?;
+    let [len, crc] = head.map(u32::from_le_bytes);
+    check_len(len as usize)?;
+    // It grows with what arrives, not with what was announced.
+    let mut bytes = Vec::with_capacity(COPIED_BYTES_MAX.min(len as usize));
+    if from.take(len.into()).read_to_end(&mut bytes)? < len as usize {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    match crc32fast::hash(&bytes) == crc {
+        true => Ok(bytes.into()),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, "a record with a wrong checksum")),
+    }
+}
+
+fn check_len(len: usize) -> io::Result<u32> {
+    let too_long =
+        || io::Error::new(io::ErrorKind::InvalidData, format!("a record of {len} bytes"));
+    u32::try_from(len).ok().filter(|_| len <= FRAME_BYTES_MAX).ok_or_else(too_long)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_or_incomplete_record_is_refused() {
+        let mut record = Vec::new();
+        write_record(&mut record, b"request").unwrap();
+        assert_eq!(read_record(&mut &record[..]).unwrap(), "request");
+        for at in 0..record.len() {
+            assert!(read_record(&mut &record[..at]).is_err(), "cut at {at}");
+            let mut changed = record.clone();
+            changed[at] ^= 0x81;
+            assert!(read_record(&mut &changed[..]).is_err(), "changed at {at}");
+        }
+    }
+}

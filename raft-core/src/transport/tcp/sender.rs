@@ -1,0 +1,211 @@
+//! Sends messages: a bounded queue, a thread and a connection for each peer and purpose. They are
+//! created by the first message, and end when there has been none for a while.
+//!
+//! TCP may take minutes to notice that a peer is gone, and as long to continue after an
+//! interruption. So the sender pings, the receiver confirms that bytes arrive, and a connection
+//! without confirmations is replaced.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::handshake::{self, Purpose};
+use super::{PING, PING_INTERVAL, Shared, has_timed_out};
+use crate::codec::FrameBuffer;
+use crate::message::Message;
+use crate::node::{lock, wait_timeout};
+use crate::transport::stream::{StreamKind, message_size};
+use crate::types::NodeId;
+
+/// The pause after a connection could not be opened, or broke.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// A sender without messages ends after this time.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// The queues of all senders.
+#[derive(Default)]
+pub(super) struct Senders(Mutex<BTreeMap<(NodeId, Purpose), Arc<Queue>>>);
+
+#[derive(Default)]
+struct Queue {
+    /// The messages, and their size.
+    waiting: Mutex<(Vec<Message>, u64)>,
+    filled: Condvar,
+}
+
+/// The thread that empties one queue.
+struct Sender {
+    shared: Arc<Shared>,
+    peer: NodeId,
+    purpose: Purpose,
+    queue: Arc<Queue>,
+}
+
+struct Connection {
+    stream: TcpStream,
+    address: String,
+    checked_at: Instant,
+    confirmed_at: Instant,
+}
+
+/// Queues the messages. Those that do not fit, and those to unknown nodes, are dropped.
+pub(super) fn send(shared: &Arc<Shared>, messages: Vec<Message>) {
+    let Some(node) = shared.node() else { return };
+    let mut senders = lock(&shared.senders.0);
+    for message in messages {
+        let (peer, purpose) = (message.to, purpose_of(&message));
+        if let Some(queue) = senders.get(&(peer, purpose)) {
+            queue.push(message, shared.options.queue_bytes_max);
+        } else if node.address_of(peer).is_some() {
+            let queue = Arc::<Queue>::default();
+            queue.push(message, shared.options.queue_bytes_max);
+            let sender =
+                Sender { shared: Arc::clone(shared), peer, purpose, queue: Arc::clone(&queue) };
+            match thread::Builder::new().name("tcp-send".to_owned()).spawn(move || sender.run()) {
+                Ok(_) => drop(senders.insert((peer, purpose), queue)),
+                Err(error) => log::warn!("cannot start a thread to send to {peer}: {error}"),
+            }
+        }
+    }
+}
+
+fn purpose_of(message: &Message) -> Purpose {
+    match StreamKind::of(&message.body) {
+        Some(StreamKind::Control) => Purpose::Control,
+        Some(StreamKind::Log) => Purpose::Log,
+        None => Purpose::Snapshots,
+    }
+}
+
+impl Queue {
+    fn push(&self, message: Message, bytes_max: u64) {
+        let mut waiting = lock(&self.waiting);
+        let (messages, bytes) = &mut *waiting;
+        let (size, was_empty) = (message_size(&message), messages.is_empty());
+        if was_empty || *bytes + size <= bytes_max {
+            *bytes += size;
+            messages.push(message);
+        }
+        drop(waiting);
+        if was_empty {
+            self.filled.notify_one();
+        }
+    }
+
+    /// Takes all messages. If there are none, it waits until the next ping is due.
+    fn take(&self) -> Vec<Message> {
+        let mut waiting = lock(&self.waiting);
+        if waiting.0.is_empty() {
+            waiting = wait_timeout(&self.filled, waiting, PING_INTERVAL);
+        }
+        std::mem::take(&mut *waiting).0
+    }
+}
+
+impl Sender {
+    fn run(self) {
+        let (mut connection, mut used_at, mut is_reported) = (None, Instant::now(), false);
+        while self.shared.node().is_some() {
+            let messages = self.queue.take();
+            if !messages.is_empty() {
+                used_at = Instant::now();
+            } else if IDLE_MAX < used_at.elapsed() && self.end_if_empty() {
+                return;
+            } else if connection.is_none() {
+                continue;
+            }
+            match self.write(connection.take(), messages) {
+                Ok(used) => (connection, is_reported) = (Some(used), false),
+                Err(error) => {
+                    // One line for each peer, however many attempts fail.
+                    let is_new = !std::mem::replace(&mut is_reported, true);
+                    if is_new && self.purpose == Purpose::Control && self.shared.node().is_some() {
+                        log::warn!("cannot reach peer {}, retrying: {error}", self.peer);
+                    }
+                    thread::sleep(RECONNECT_PAUSE);
+                }
+            }
+        }
+    }
+
+    /// Removes the queue, unless a message has just arrived.
+    fn end_if_empty(&self) -> bool {
+        let mut senders = lock(&self.shared.senders.0);
+        lock(&self.queue.waiting).0.is_empty()
+            && senders.remove(&(self.peer, self.purpose)).is_some()
+    }
+
+    /// Writes the messages, and a ping if one is due. After an error the messages are lost.
+    fn write(
+        &self,
+        connection: Option<Connection>,
+        messages: Vec<Message>,
+    ) -> io::Result<Connection> {
+        let mut connection = match connection {
+            Some(connection) => connection,
+            None => self.connect()?,
+        };
+        let mut frames = FrameBuffer::default();
+        if let Some(cluster) = self.shared.node().and_then(|node| node.cluster()) {
+            messages.into_iter().for_each(|message| frames.put(cluster, &message));
+        }
+        loop {
+            if !frames.is_empty() {
+                match connection.stream.write_vectored(&frames.slices()) {
+                    Ok(written) => frames.advance(written),
+                    Err(error) if has_timed_out(&error) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            let is_due = PING_INTERVAL <= connection.checked_at.elapsed();
+            if is_due {
+                self.check(&mut connection)?;
+            }
+            if frames.is_empty() {
+                if is_due {
+                    handshake::Timed::new(&connection.stream, self.shared.options.timeout)
+                        .write_all(&PING)?;
+                    connection.stream.set_write_timeout(Some(PING_INTERVAL))?;
+                }
+                return Ok(connection);
+            }
+        }
+    }
+
+    fn connect(&self) -> io::Result<Connection> {
+        let (address, options) = (self.address()?, &self.shared.options);
+        let stream = handshake::open(&address, self.purpose, &options.access, options.timeout)
+            .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
+        stream.set_write_timeout(Some(PING_INTERVAL))?;
+        Ok(Connection { stream, address, checked_at: Instant::now(), confirmed_at: Instant::now() })
+    }
+
+    /// Fails if the peer has moved, has closed the connection, or confirms nothing any more.
+    fn check(&self, connection: &mut Connection) -> io::Result<()> {
+        if self.address()? != connection.address {
+            return Err(io::Error::other("it has moved to another address"));
+        }
+        connection.checked_at = Instant::now();
+        connection.stream.set_nonblocking(true)?;
+        let confirmations = connection.stream.read(&mut [0; 256]);
+        connection.stream.set_nonblocking(false)?;
+        match confirmations {
+            Ok(0) => return Err(io::Error::other("it has closed the connection")),
+            Ok(_) => connection.confirmed_at = connection.checked_at,
+            Err(error) if has_timed_out(&error) => {}
+            Err(error) => return Err(error),
+        }
+        match self.shared.options.timeout {
+            timeout if connection.confirmed_at.elapsed() < timeout => Ok(()),
+            timeout => Err(io::Error::other(format!("it was silent for {timeout:?}"))),
+        }
+    }
+
+    fn address(&self) -> io::Result<String> {
+        let address = self.shared.node().and_then(|node| node.address_of(self.peer));
+        address.ok_or_else(|| io::Error::other("its address is not known any more"))
+    }
+}

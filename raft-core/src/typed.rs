@@ -1,0 +1,191 @@
+//! State machines with commands and replies of their own types, for states that fit into memory.
+//!
+//! Implement [`TypedState`], and give the node a [`Typed`] around your state. This file encodes
+//! commands and snapshots; it never decides what a command does.
+
+use std::cell::OnceCell;
+use std::ops::Deref;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::codec::user_value;
+use crate::state_machine::{Malformed, PIECE_BYTES_MAX, Restore, SnapshotSource, StateMachine};
+use crate::types::LogPosition;
+
+/// The first bytes of every typed command. They tell bytes that were proposed by mistake, which all
+/// members skip, from a command that only a newer program understands, which none may skip.
+const COMMAND_PREFIX: &[u8] = b"\xfftyp";
+
+/// A replicated state with its own commands and replies.
+///
+/// ```
+/// use raft_core::prelude::*;
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Default, Serialize, Deserialize)]
+/// struct Stack(Vec<String>);
+///
+/// #[derive(Serialize, Deserialize)]
+/// enum Command {
+///     Push(String),
+///     Pop,
+/// }
+///
+/// impl TypedState for Stack {
+///     type Command = Command;
+///     type Reply = Option<String>;
+///     fn apply(&mut self, command: Command) -> Option<String> {
+///         match command {
+///             Command::Push(text) => self.0.push(text),
+///             Command::Pop => return self.0.pop(),
+///         }
+///         None
+///     }
+/// }
+///
+/// # let dir = tempfile::tempdir()?;
+/// let node = Node::open(dir.path(), Typed::new(Stack::default()))?;
+/// node.submit(Command::Push("hello".into())).wait()?;
+/// assert_eq!(node.submit(Command::Pop).wait()?, Some("hello".into()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Size
+///
+/// The node pauses while it takes a snapshot: it saves the state, and loads it once to check that
+/// it can. This has to take much less than the election timeout (400 ms), which allows some tens of
+/// megabytes. For a larger state, implement [`StateMachine`], whose snapshots are streamed.
+///
+/// # Changing the types later
+///
+/// Commands and states are stored in a compact form without the names of fields (bincode), which
+/// does not support `#[serde(flatten)]`, `untagged` and `skip_serializing_if`. Logs and snapshots
+/// that exist must stay readable:
+///
+/// - Add a variant at the *end* of the command enum, and submit it only when all members run the new
+///   program. Never change, remove or reorder variants. A node that meets a command which it cannot
+///   decode fails ([`NodeFailure::State`](crate::node::NodeFailure::State)) instead of skipping it.
+/// - To change the fields of the state, write your own [`save`](TypedState::save) and
+///   [`load`](TypedState::load), with a version number or in a format like JSON.
+pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
+    /// What changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// What the submitter of a command receives. If a command can be rejected, make this a `Result`.
+    type Reply: Send + 'static;
+
+    /// Applies a committed command. Every member must get the same state and the same reply: do not
+    /// use a clock, random numbers, files, or the iteration order of a `HashMap`. Put the time or a
+    /// random number into the command instead.
+    fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// The whole state as bytes, for a snapshot.
+    fn save(&self) -> Result<Vec<u8>, Malformed> {
+        user_value::encode(self, Vec::new())
+    }
+
+    /// The state that [`save`](TypedState::save) returned these bytes for, on any member and in any
+    /// earlier version of the program.
+    fn load(bytes: &[u8]) -> Result<Self, Malformed> {
+        user_value::decode(bytes)
+    }
+}
+
+/// Makes a [`TypedState`] a [`StateMachine`]. It dereferences to the state, so the function that is
+/// passed to [`read`](crate::node::Handle::read) uses its fields and methods directly.
+#[derive(Debug)]
+pub struct Typed<T> {
+    state: T,
+    /// The pieces of the snapshot that is being restored.
+    restored: Vec<u8>,
+    failure: OnceCell<Malformed>,
+}
+
+impl<T: TypedState> Typed<T> {
+    /// `initial` is the state before the first command. It must be the same on every member and at
+    /// every start. If it cannot be saved and loaded, the node does not start.
+    pub fn new(initial: T) -> Typed<T> {
+        let typed = Typed { state: initial, restored: Vec::new(), failure: OnceCell::new() };
+        typed.save();
+        typed
+    }
+
+    /// The bytes of a command in the log. Fails if they could not be decoded again.
+    pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
+        let bytes = user_value::encode(command, COMMAND_PREFIX.to_vec())?;
+        // Once in the log, such a command would stop every member.
+        user_value::decode::<T::Command>(&bytes[COMMAND_PREFIX.len()..])?;
+        Ok(bytes.into_boxed_slice().into())
+    }
+
+    /// The state as bytes that can be loaded; otherwise the state machine has failed. The log is
+    /// deleted after a snapshot, so one that cannot be loaded would lose all data.
+    fn save(&self) -> Bytes {
+        match self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes)) {
+            Ok(bytes) => bytes.into(),
+            Err(why) => {
+                self.fail(format!("{why}; correct `save` and `load`, or the serde attributes"));
+                Bytes::new()
+            }
+        }
+    }
+
+    fn fail(&self, why: String) -> Malformed {
+        self.failure.get_or_init(|| Malformed(why)).clone()
+    }
+}
+
+impl<T: TypedState> StateMachine for Typed<T> {
+    /// An error if the bytes did not come from [`Typed::encode`].
+    type Reply = Result<T::Reply, Malformed>;
+
+    fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply {
+        if let Some(failure) = self.failure.get() {
+            return Err(failure.clone());
+        }
+        let Some(encoded) = command.strip_prefix(COMMAND_PREFIX) else {
+            return Err(Malformed::new("these bytes are not a typed command: use `submit`"));
+        };
+        match user_value::decode(encoded) {
+            Ok(command) => Ok(self.state.apply(command)),
+            Err(why) => Err(self.fail(format!(
+                "entry {at}: {why}; run the version of the program that submitted it, or a newer one"
+            ))),
+        }
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotSource> {
+        let mut rest = self.save();
+        Box::new(std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| rest.split_to(rest.len().min(PIECE_BYTES_MAX)))
+        }))
+    }
+
+    fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
+        match step {
+            Restore::Begin => self.restored.clear(),
+            Restore::Piece(piece) => self.restored.extend_from_slice(&piece),
+            Restore::End => self.state = T::load(&std::mem::take(&mut self.restored))?,
+        }
+        Ok(())
+    }
+
+    fn failure(&self) -> Option<&Malformed> {
+        self.failure.get()
+    }
+}
+
+impl<T: TypedState + Default> Default for Typed<T> {
+    fn default() -> Typed<T> {
+        Typed::new(T::default())
+    }
+}
+
+impl<T> Deref for Typed<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.state
+    }
+}

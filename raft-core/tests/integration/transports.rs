@@ -1,0 +1,212 @@
+//! The conformance test for the transports of this crate, and for some that break a rule. Also what
+//! only `TcpTransport` does: who may connect, and what happens to bad bytes and silent peers.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use raft_core::codec::encode_frame;
+use raft_core::message::{Body, Message};
+use raft_core::prelude::*;
+use raft_core::transport::{
+    Endpoint, InMemoryTransport, MemberTransport, RequestError, Transport, conformance,
+};
+use raft_core::types::{ClusterId, Term};
+
+use crate::node_support::TIMEOUT;
+
+fn tcp(access: Access) -> TcpTransport {
+    TcpTransport::bind_with("127.0.0.1:0", TcpOptions { access, ..TcpOptions::default() }).unwrap()
+}
+
+/// Returns a function that binds new addresses in one network.
+fn in_memory() -> impl FnMut() -> InMemoryTransport {
+    let (network, mut ports) = (InMemoryNetwork::new(), 1..);
+    move || network.bind(&format!("host:{}", ports.next().unwrap()))
+}
+
+#[test]
+fn the_network_in_memory_passes_the_conformance_test() {
+    let mut bind = in_memory();
+    conformance::check_member_transport(&mut bind).unwrap();
+    conformance::check_peer_down(|node| conformance::listen(bind(), node)).unwrap();
+}
+
+#[test]
+fn tcp_passes_the_conformance_test() {
+    conformance::check_member_transport(|| tcp(Access::Loopback)).unwrap();
+    conformance::check_peer_down(|node| conformance::listen(tcp(Access::Loopback), node)).unwrap();
+}
+
+/// The network in memory, with a mistake in its requests.
+#[derive(Clone)]
+struct Faulty(InMemoryTransport, fn(&dyn Fn() -> Answer) -> Answer);
+type Answer = Result<Bytes, RequestError>;
+
+impl Transport for Faulty {
+    fn send(&mut self, messages: Vec<Message>) {
+        self.0.send(messages);
+    }
+}
+
+impl MemberTransport for Faulty {
+    fn address(&self) -> String {
+        self.0.address()
+    }
+
+    fn listen(&self, node: Arc<dyn Endpoint>) -> io::Result<()> {
+        self.0.listen(node)
+    }
+
+    fn request(&self, address: &str, request: Bytes, timeout: Duration) -> Answer {
+        self.1(&|| self.0.request(address, request.clone(), timeout))
+    }
+
+    fn close(&self) {
+        self.0.close();
+    }
+}
+
+#[test]
+fn the_conformance_test_finds_transports_that_would_apply_a_command_twice() {
+    let broken_rule = |mistake| {
+        let mut bind = in_memory();
+        conformance::check_member_transport(|| Faulty(bind(), mistake)).unwrap_err().0
+    };
+    assert!(broken_rule(|ask| ask().or_else(|_| ask())).contains("at most once"));
+    assert!(
+        broken_rule(|ask| ask().map_err(|it| RequestError::NotSent(it.to_string())))
+            .contains("`NotSent`")
+    );
+}
+
+/// Node 2 of cluster 7. It passes on the ids of messages, and echoes requests.
+struct Echo {
+    peer: String,
+    ids: Sender<u64>,
+}
+
+impl Endpoint for Echo {
+    fn id(&self) -> NodeId {
+        NodeId(2)
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        Some(ClusterId(7))
+    }
+
+    fn address_of(&self, _: NodeId) -> Option<String> {
+        Some(self.peer.clone())
+    }
+
+    fn receive(&self, messages: Vec<Message>) {
+        messages.iter().for_each(|message| self.ids.send(message.id).unwrap());
+    }
+
+    fn answer(&self, request: Bytes) -> Bytes {
+        request
+    }
+
+    fn peer_down(&self, _: NodeId) {}
+}
+
+/// Lets the transport listen, until the first result is dropped. All its peers are at `peer`.
+fn echo(transport: &TcpTransport, peer: &str) -> (impl Transport + use<>, Receiver<u64>) {
+    let (ids, received) = channel();
+    (
+        conformance::listen(transport.clone(), Arc::new(Echo { peer: peer.to_owned(), ids })).1,
+        received,
+    )
+}
+
+fn message(id: u64) -> Message {
+    Message { from: NodeId(1), to: NodeId(2), term: Term(1), id, body: Body::ReadIndex }
+}
+
+/// The greeting of a connection for votes and heartbeats, without a secret.
+fn greeting() -> Vec<u8> {
+    [&b"RAFTTCP1"[..], &[0; 34]].concat()
+}
+
+fn is_closed(mut stream: TcpStream) -> bool {
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let read = stream.read_to_end(&mut Vec::new());
+    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+#[test]
+fn tcp_delivers_no_damaged_frame_and_none_of_another_cluster() {
+    let transport = tcp(Access::Loopback);
+    let (_open, received) = echo(&transport, "");
+    let frame = |cluster, id| {
+        let mut frame = BytesMut::new();
+        encode_frame(ClusterId(cluster), &message(id), &mut frame);
+        frame.to_vec()
+    };
+    let send = |parts: &[Vec<u8>]| {
+        let mut stream = TcpStream::connect(transport.address()).unwrap();
+        stream.write_all(&parts.concat()).unwrap();
+        stream
+    };
+    let mut damaged = frame(7, 1);
+    *damaged.last_mut().unwrap() ^= 1;
+    assert!(is_closed(send(&[greeting(), damaged, frame(7, 2)])));
+    assert!(is_closed(send(&[b"GET / HTTP/1.1\r\n".repeat(3), frame(7, 3)])));
+    let _stream = send(&[greeting(), frame(8, 4), frame(7, 5)]);
+    assert_eq!(received.recv_timeout(TIMEOUT), Ok(5));
+}
+
+/// As after a failure of the network: the connection stays open, but nothing comes back.
+#[test]
+fn tcp_replaces_a_silent_connection() {
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = TcpOptions { timeout: Duration::from_millis(500), ..TcpOptions::default() };
+    let transport = TcpTransport::bind_with("127.0.0.1:0", options).unwrap();
+    let (mut sender, _) = echo(&transport, &peer.local_addr().unwrap().to_string());
+    sender.send(vec![message(1)]);
+    let (mut silent, _) = peer.accept().unwrap();
+    silent.write_all(&greeting()).unwrap();
+    silent.set_read_timeout(Some(TIMEOUT)).unwrap();
+    // Pings arrive until the sender gives up. 4 KiB of them would take minutes.
+    assert!(silent.take(4096).read_to_end(&mut Vec::new()).unwrap() < 4096);
+    sender.send(vec![message(2)]);
+    peer.accept().unwrap();
+}
+
+#[test]
+fn tcp_refuses_settings_that_are_unsafe_or_cannot_work() {
+    let trusted = TcpOptions { access: Access::TrustedNetwork, ..TcpOptions::default() };
+    for (address, options, expected) in [
+        ("0.0.0.0:0", TcpOptions::default(), "would control the cluster"),
+        ("0.0.0.0:0", trusted.clone(), "set `advertise`"),
+        ("localhost", trusted.clone(), "is not host:port"),
+        ("127.0.0.1:0", TcpOptions { timeout: Duration::ZERO, ..trusted }, "`timeout`"),
+    ] {
+        let error = TcpTransport::bind_with(address, options).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[cfg(feature = "secret")]
+#[test]
+fn tcp_connects_only_nodes_with_the_same_secret() {
+    let secret = |byte| Access::Secret(vec![byte; 16]);
+    let server = tcp(secret(1));
+    let _open = echo(&server, "");
+    let ask = |access, address: &str| tcp(access).request(address, "hello".into(), TIMEOUT);
+    let is_refused =
+        |answer: Answer, why| matches!(answer, Err(RequestError::NotSent(it)) if it.contains(why));
+    assert_eq!(ask(secret(1), &server.address()), Ok("hello".into()));
+    assert!(is_refused(ask(secret(2), &server.address()), "another secret"));
+    assert!(is_refused(ask(Access::Loopback, &server.address()), "only one end has a secret"));
+
+    // A stranger who listens, and sends back all that it gets, has proved nothing.
+    let mirror = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = mirror.local_addr().unwrap().to_string();
+    std::thread::spawn(move || mirror.accept().and_then(|(it, _)| io::copy(&mut &it, &mut &it)));
+    assert!(is_refused(ask(secret(1), &address), "another secret"));
+    assert!(!format!("{:?}", secret(1)).contains('1'));
+}

@@ -1,0 +1,108 @@
+//! Typed states on a node: their snapshots, and what happens to commands and states that cannot be
+//! decoded.
+
+use raft_core::node::NodeFailure;
+use raft_core::prelude::*;
+use raft_core::state_machine::PIECE_BYTES_MAX;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// A list of all commands.
+#[derive(Serialize, Deserialize)]
+struct List<C>(Vec<C>);
+
+impl<C: Serialize + DeserializeOwned + Send + 'static> TypedState for List<C> {
+    type Command = C;
+    type Reply = usize;
+
+    fn apply(&mut self, command: C) -> usize {
+        self.0.push(command);
+        self.0.len()
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Command {
+    Text(String),
+    /// It can be encoded, but decoded only if it has a number.
+    Sparse {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        number: Option<u8>,
+    },
+}
+
+/// [`Command`] in an older version of the program.
+#[derive(Serialize, Deserialize)]
+enum OldCommand {
+    Text(String),
+}
+
+fn empty<C: Serialize + DeserializeOwned + Send + 'static>() -> Typed<List<C>> {
+    Typed::new(List(Vec::new()))
+}
+
+#[test]
+fn a_state_of_several_pieces_is_restored_from_its_snapshot_and_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let commands = [Command::Text("x".repeat(2 * PIECE_BYTES_MAX)), Command::Text("after".into())];
+    let node = Node::open(dir.path(), empty()).unwrap();
+    assert_eq!(node.submit(commands[0].clone()).wait(), Ok(1));
+    node.snapshot_now().wait().unwrap();
+    assert_eq!(node.submit(commands[1].clone()).wait(), Ok(2));
+    node.stop().unwrap();
+    let node = Node::open(dir.path(), empty::<Command>()).unwrap();
+    assert!(node.read(|list| list.0.clone()).wait().unwrap() == commands);
+}
+
+#[test]
+fn commands_that_no_member_could_decode_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), empty()).unwrap();
+    let refused = node.submit(Command::Sparse { number: None }).wait();
+    assert!(matches!(refused, Err(SubmitError::Invalid(_))), "{refused:?}");
+    assert!(matches!(node.submit_bytes("not typed").wait(), Ok(Err(_))));
+    assert_eq!(node.submit(Command::Text("typed".into())).wait(), Ok(1));
+}
+
+#[test]
+fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), empty::<OldCommand>()).unwrap();
+    let newer = Typed::<List<Command>>::encode(&Command::Sparse { number: Some(1) }).unwrap();
+    assert!(matches!(node.submit_bytes(newer).wait(), Err(SubmitError::Unknown(_))));
+    assert_eq!(node.read(|list| list.0.len()).wait(), Err(ReadRefusal::Stopped));
+    assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
+    let node = Node::open(dir.path(), empty::<Command>()).unwrap();
+    assert_eq!(node.read(|list| list.0.len()).wait(), Ok(1));
+}
+
+#[test]
+fn a_state_that_could_not_be_loaded_does_not_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = Node::open(dir.path(), Typed::new(List(vec![Command::Sparse { number: None }])));
+    assert!(matches!(opened, Err(OpenError::Failed(NodeFailure::State(_)))));
+}
+
+/// It can be saved at any time, but loaded only before the first command.
+#[derive(Default, Serialize, Deserialize)]
+struct Forgetful(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
+
+impl TypedState for Forgetful {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): ()) {
+        self.0 = true;
+    }
+}
+
+#[test]
+fn a_snapshot_that_could_not_be_loaded_does_not_replace_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), Typed::<Forgetful>::default()).unwrap();
+    node.submit(()).wait().unwrap();
+    assert!(node.snapshot_now().wait().is_err());
+    assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
+    let node = Node::open(dir.path(), Typed::<Forgetful>::default()).unwrap();
+    assert_eq!(node.read(|state| state.0).wait(), Ok(true));
+}
