@@ -19,6 +19,7 @@ mod cluster;
 mod damage;
 mod deploy;
 mod docs;
+mod embedding;
 mod encrypted;
 mod etcd_api;
 mod etcd_comparison;

@@ -1,0 +1,101 @@
+//! What this package shares with programs that embed raft-core: the daemon's transport keeps the
+//! rules for all transports, and the example of a web service works.
+
+#[path = "../../examples/web_counter.rs"]
+#[expect(dead_code, reason = "the test has no command line for `main`")]
+mod web_counter;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_daemon::cluster::transport::{Core, Endpoints, PeerThreads, Peers, PeersConfig};
+use raft_core::membership::{Member, Membership};
+use raft_core::message::Message;
+use raft_core::prelude::*;
+use raft_core::transport::{Endpoint, Transport, conformance};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::support::http::{Connection, Request};
+use crate::support::peers::{FakeService, hello_of, listeners, serve};
+
+/// A node of the conformance test, as the daemon's transport sees it.
+struct TestCore(Arc<dyn Endpoint>);
+
+impl Core for TestCore {
+    fn receive(&self, messages: Vec<Message>) {
+        self.0.receive(messages);
+    }
+
+    fn receive_and_sync(&self, messages: Vec<Message>) {
+        self.0.receive(messages);
+    }
+
+    fn peer_down(&self, id: NodeId) {
+        self.0.peer_down(id);
+    }
+
+    fn membership(&self) -> Membership {
+        let member = |id: NodeId| {
+            Some((id, Member { name: id.to_string(), address: self.0.address_of(id)? }))
+        };
+        Membership::of_voters([NodeId(1), NodeId(2)].into_iter().filter_map(member))
+    }
+}
+
+/// The daemon's transport with its threads. Dropping it closes all its sockets.
+struct DaemonTransport {
+    peers: Peers,
+    _runtimes: [Runtime; 2],
+}
+
+impl Transport for DaemonTransport {
+    fn send(&mut self, messages: Vec<Message>) {
+        self.peers.transport().send(messages);
+    }
+}
+
+fn runtime() -> Runtime {
+    Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+}
+
+fn start(node: Arc<dyn Endpoint>) -> (String, DaemonTransport) {
+    let (main, log, listener) = (runtime(), runtime(), listeners(1).remove(0));
+    let address = listener.local_addr().unwrap().to_string();
+    let [answers, control, bulk] = [(); 3].map(|()| main.handle().clone());
+    let threads = PeerThreads { answers, control, log: log.handle().clone(), bulk };
+    let peers = Peers::new(PeersConfig::new(node.id(), node.cluster().unwrap()), threads);
+    let hello = hello_of(node.id(), &address);
+    peers.attach(Arc::new(TestCore(node)), Arc::new(FakeService::default()));
+    let endpoints = Endpoints::new(move || hello.clone());
+    endpoints.open(peers.clone());
+    serve(&main, listener, endpoints);
+    (address, DaemonTransport { peers, _runtimes: [log, main] })
+}
+
+#[test]
+fn the_transport_of_the_daemon_passes_the_conformance_test() {
+    conformance::check_messages(start).unwrap();
+    conformance::check_peer_down(start).unwrap();
+}
+
+#[test]
+fn the_web_counter_adds_and_says_when_it_cannot() {
+    let (dir, transport) =
+        (tempfile::tempdir().unwrap(), TcpTransport::bind("127.0.0.1:0").unwrap());
+    let options = MemberOptions {
+        form_after: Some(Duration::ZERO),
+        ..MemberOptions::form([transport.address()])
+    };
+    let node = Node::open_member(dir.path(), options, Typed::default(), transport).unwrap();
+    let runtime = runtime();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    runtime.spawn(web_counter::serve(node.handle(), listener));
+    let mut connection = Connection::to(port);
+    let mut call = |request| connection.call(&request).unwrap().text().to_owned();
+    assert_eq!(call(Request::post("/add/5", b"")), "5\n");
+    assert_eq!(call(Request::post("/add/2", b"")), "7\n");
+    assert_eq!(call(Request::get("/")), "7\n");
+    node.stop().unwrap();
+    assert!(call(Request::post("/add/1", b"")).contains("was not applied"));
+}
