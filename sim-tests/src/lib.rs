@@ -5,6 +5,8 @@
 //! seed -> plan -> world -> trace events -> observers: checkers, transcript, HTML page, marks
 //! ```
 //!
+//! **To test a state machine of your own, see [`simulate`].**
+//!
 //! Each module may use only those above it in this list (`tests/layers.rs` checks that):
 //!
 //! | module | contents |
@@ -17,6 +19,7 @@
 //! | `checkers/` | observers that fail a run: the invariants of Raft |
 //! | `world/` | carries out a plan: machines, processes, network, clients, faults |
 //! | `run` | runs a plan with any state machine |
+//! | `typed` | runs plans with a `TypedState` |
 //! | `kv/` | the key-value service, and the checkers of its answers; only with the feature `kv` |
 //!
 //! For a failing seed, `cargo sim` prints the broken rule and writes the plan to a file. `cargo sim
@@ -30,8 +33,10 @@ pub mod kv;
 pub mod plan;
 pub mod rules;
 pub mod run;
+mod typed;
 pub mod watch;
 mod world;
 pub mod wrong_files;
 
 pub use raft_core::storage::simulated_disk::rng;
+pub use typed::{Simulated, SimulationError, simulate};

@@ -1,0 +1,183 @@
+//! Simulates a [`TypedState`]: the shortest way to test a state machine of one's own.
+
+use std::error::Error;
+use std::fmt;
+use std::hash::Hash;
+
+use bytes::Bytes;
+use raft_core::typed::{Typed, TypedState};
+use twox_hash::XxHash64;
+
+use crate::app::OpId;
+use crate::app::simple::SimpleApp;
+use crate::plan::{ClientOp, OpKind, generate};
+use crate::rules::Violation;
+use crate::run::run;
+
+/// Among this many seeds in a row there is a plan of every size that plans have.
+const SEEDS_PER_RUN_MAX: usize = 1000;
+
+/// A state that [`simulate`] can test. Its replies must implement `Hash`.
+///
+/// Equal states must save equal bytes, because that is how replicas are compared: use `BTreeMap`, not
+/// `HashMap`.
+pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
+    /// A command of a client, made from 64 random bits.
+    fn command(random: u64) -> Self::Command;
+
+    /// Checks a rule that the state must always keep. It is called on every node, at every 16th entry.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with the state.
+    fn check(&self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// Why [`simulate`] has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SimulationError {
+    /// The run with this seed has broken a rule, and does so again every time.
+    Broken {
+        /// For [`generate`], which makes the plan of the run.
+        seed: u64,
+        /// The rule, and what was seen.
+        violation: Violation,
+    },
+    /// No plan has this many voters.
+    NoSuchSize(u8),
+}
+
+/// Runs `runs` simulations of a cluster that begins with `nodes` voters (1 to 7), and returns how many
+/// commands were acknowledged. Nodes crash, disks fail, the network is cut, and members change, while
+/// clients submit commands and read. It checks the rules of Raft, that all replicas have the same
+/// states and replies, that snapshots restore them, and [`Simulated::check`].
+///
+/// ```
+/// use raft_core::prelude::*;
+/// use sim_tests::{Simulated, simulate};
+///
+/// #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+/// struct Seats(u64);
+///
+/// impl TypedState for Seats {
+///     type Command = u64;
+///     type Reply = bool;
+///     fn apply(&mut self, wanted: u64) -> bool {
+///         let fits = self.0 + wanted <= 100;
+///         self.0 += if fits { wanted } else { 0 };
+///         fits
+///     }
+/// }
+///
+/// impl Simulated for Seats {
+///     fn command(random: u64) -> u64 {
+///         random % 5
+///     }
+///     fn check(&self) -> Result<(), String> {
+///         if self.0 <= 100 { Ok(()) } else { Err(format!("overbooked: {self:?}")) }
+///     }
+/// }
+///
+/// let acknowledged = simulate::<Seats>(3, 2)?;
+/// assert!(0 < acknowledged);
+/// # Ok::<(), sim_tests::SimulationError>(())
+/// ```
+///
+/// # Errors
+///
+/// The first run that has broken a rule.
+pub fn simulate<T: Simulated>(nodes: u8, runs: usize) -> Result<u64, SimulationError> {
+    let (mut seeds, mut acknowledged) = (1.., 0);
+    for _ in 0..runs {
+        let mut plans = seeds.by_ref().take(SEEDS_PER_RUN_MAX).map(generate);
+        let plan = plans.find(|plan| (plan.clusters, plan.voters) == (1, nodes));
+        let plan = plan.ok_or(SimulationError::NoSuchSize(nodes))?;
+        let (seed, summary) = (plan.seed, run::<Typed<T>>(plan));
+        if let Some(violation) = summary.failure {
+            return Err(SimulationError::Broken { seed, violation });
+        }
+        acknowledged += summary.counts.writes_acknowledged;
+    }
+    Ok(acknowledged)
+}
+
+impl<T: Simulated> SimpleApp for Typed<T> {
+    fn command(op: &ClientOp, id: OpId) -> Option<Bytes> {
+        let random =
+            XxHash64::oneshot(u64::from(op.size) << 16 | u64::from(op.key), &id.0.to_le_bytes());
+        let encode = || Typed::<T>::encode(&T::command(random)).expect("a command can be encoded");
+        (!matches!(op.kind, OpKind::Get | OpKind::GetStale)).then(encode)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        match raft_core::state_machine::StateMachine::failure(self) {
+            Some(failure) => Err(failure.to_string()),
+            None => T::check(self),
+        }
+    }
+}
+
+impl fmt::Display for SimulationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SimulationError::Broken { seed, violation } => write!(
+                f,
+                "seed {seed}: {}. To see the run: \
+                 sim_tests::run::run_with_transcript::<Typed<YourState>>(sim_tests::plan::generate({seed}))",
+                violation.what
+            ),
+            SimulationError::NoSuchSize(nodes) => {
+                write!(f, "no plan has {nodes} voters: use 3 or 5")
+            }
+        }
+    }
+}
+
+impl Error for SimulationError {}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    /// Whether `apply` depends on something outside the state.
+    static USES_CALLS: AtomicBool = AtomicBool::new(false);
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+
+    /// A sum that should stay even.
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Sum(u64);
+
+    impl TypedState for Sum {
+        type Command = u8;
+        type Reply = ();
+        fn apply(&mut self, amount: u8) {
+            self.0 += match USES_CALLS.load(Ordering::Relaxed) {
+                true => 2 * CALLS.fetch_add(1, Ordering::Relaxed),
+                false => u64::from(amount),
+            };
+        }
+    }
+
+    impl Simulated for Sum {
+        fn command(random: u64) -> u8 {
+            random as u8
+        }
+        fn check(&self) -> Result<(), String> {
+            if self.0.is_multiple_of(2) { Ok(()) } else { Err("the sum is odd".to_owned()) }
+        }
+    }
+
+    #[test]
+    fn a_state_that_breaks_its_rule_or_is_not_deterministic_is_found() {
+        assert!(simulate::<Sum>(3, 5).unwrap_err().to_string().contains("the sum is odd"));
+        USES_CALLS.store(true, Ordering::Relaxed);
+        assert!(matches!(simulate::<Sum>(3, 5), Err(SimulationError::Broken { .. })));
+        assert_eq!(simulate::<Sum>(8, 1), Err(SimulationError::NoSuchSize(8)));
+    }
+}
