@@ -31,6 +31,8 @@ pub mod deploy {}
 pub mod secure {}
 #[doc = include_str!("etcd.md")]
 pub mod etcd {}
+#[doc = include_str!("embedding.md")]
+pub mod embedding {}
 #[doc = include_str!("simulation.md")]
 pub mod simulation {}
 #[doc = include_str!("fuzzing.md")]
@@ -82,6 +84,8 @@ pub mod decisions {
     pub mod shard_map_in_each_log {}
     #[doc = include_str!("decisions/snapshots-are-verified-before-use.md")]
     pub mod snapshots_are_verified_before_use {}
+    #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]
+    pub mod submitted_commands_are_answered_locally {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]
     pub mod two_streams_per_peer {}
     #[doc = include_str!("decisions/why-raft-and-memory.md")]
