@@ -97,10 +97,11 @@ impl Drop for Process {
     }
 }
 
-/// An address below the ports that the system hands out, so that it stays free during a restart.
-fn free_address() -> String {
-    let addresses = (0..100).map(|_| format!("127.0.0.1:{}", 20_001 + random_bits() % 12_000));
-    addresses.into_iter().find(|it| TcpListener::bind(it).is_ok()).expect("a free port")
+/// Addresses below the ports that the system hands out, so that they stay free during a restart.
+fn free_addresses() -> Vec<String> {
+    let first = 20_001 + random_bits() % 12_000;
+    let addresses = (first..first + 100).map(|port| format!("127.0.0.1:{port}"));
+    addresses.filter(|it| TcpListener::bind(it).is_ok()).take(3).collect()
 }
 
 /// Each process in turn is killed and loses its directory, and at the end all are killed at once.
@@ -110,7 +111,7 @@ fn three_processes_lose_no_word() {
         return three_processes::run(&arguments.lines().map(str::to_owned).collect::<Vec<_>>())
             .unwrap();
     }
-    let (root, members) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| free_address()));
+    let (root, members) = (tempfile::tempdir().unwrap(), free_addresses());
     let dir = |at: usize| root.path().join(at.to_string());
     let start = |at: usize| Process::start(&dir(at), &members[at], &members);
     let mut processes: Vec<Process> = (0..3).map(start).collect();

@@ -84,7 +84,6 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
 pub(super) fn run<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     node: &Handle<S>,
-    election_timeout: Duration,
 ) {
     let events = node.events();
     let mut call_at = Instant::now();
@@ -94,7 +93,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
             return;
         }
         if call_at <= Instant::now() {
-            let is_silent = |id| election_timeout <= status.core.silent_for(id, node.now());
+            let is_silent = |id| member.election_timeout <= status.core.silent_for(id, node.now());
             if status.leads() {
                 record_new_address(member, node, &status, is_silent);
             }

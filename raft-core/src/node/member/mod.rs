@@ -55,8 +55,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the leader may take to add or remove a member, and how long others wait for that.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long the leader may take to append a batch: this, and a second for each MiB.
-const PLACE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The leader may take two election timeouts to append a batch, at least this long, and a second more
+/// for each MiB. By then a leader that hangs has been replaced.
+const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// How often the status is checked while a change of the membership is awaited.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -66,6 +67,7 @@ struct MemberNode<S: StateMachine, T> {
     transport: T,
     /// The other addresses in its options.
     peers: Vec<PeerSpec>,
+    election_timeout: Duration,
     /// The clock of `bootstrap`.
     clock: Clock,
     /// Set if the data directory was fresh.
@@ -132,6 +134,7 @@ impl<S: StateMachine> Node<S> {
             me,
             transport,
             peers,
+            election_timeout: options.node.config.election_timeout_min,
             clock,
             bootstrap: bootstrap.map(Mutex::new),
             cluster: cluster.map(OnceLock::from).unwrap_or_default(),
@@ -185,7 +188,6 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             let cluster = store_decision(&mut dir, &decision, &options.node.storage)?;
             self.cluster.get_or_init(|| cluster);
         }
-        let election_timeout = options.node.config.election_timeout_min;
         let opened = OpenedNode::read(options.node, dir)?;
         let (peers, join) = match options.discovery {
             Discovery::Form(_) => (&self.peers[..], &[][..]),
@@ -207,7 +209,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             })
         });
         let (member, handle) = (Arc::clone(self), node.handle());
-        let run = move || addresses::run(&member, &handle, election_timeout);
+        let run = move || addresses::run(&member, &handle);
         node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
         if has_joined {
             self.wait_until_joined(&node, options.join_timeout)?;
@@ -272,7 +274,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     /// Takes a batch of submitted commands to the leader.
     fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> Placement {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
-        let timeout = PLACE_TIMEOUT + Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
+        let for_bytes = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
+        let timeout = PLACE_TIMEOUT_MIN.max(self.election_timeout * 2) + for_bytes;
         match self.ask_member(leader, &Request::Place { leader, lengths }, &commands, timeout)? {
             Answer::Placed(placed) if placed.len() == commands.len() => Ok(placed),
             Answer::NotNow(_) => {

@@ -32,6 +32,7 @@ pub(super) enum Purpose {
 }
 
 /// A connection whose reads and writes together end at a deadline, however slowly bytes arrive.
+/// It is read only when bytes are expected, so its end is an error.
 pub(super) struct Timed<'a> {
     stream: &'a TcpStream,
     began: Instant,
@@ -181,7 +182,11 @@ impl Timed<'_> {
 impl Read for Timed<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut stream = self.stream;
-        self.within(|left| stream.set_read_timeout(Some(left)).and_then(|()| stream.read(buffer)))
+        let read = |left| stream.set_read_timeout(Some(left)).and_then(|()| stream.read(buffer));
+        match self.within(read)? {
+            0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
+            read => Ok(read),
+        }
     }
 }
 

@@ -74,7 +74,7 @@ pub struct TcpOptions {
 }
 
 /// Who may connect to a [`TcpTransport`]. Whoever is connected can read and change all data of the
-/// cluster.
+/// cluster. The variant `Secret` exists only with the feature `secret`.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Access {
