@@ -7,7 +7,8 @@
 //!
 //! **To test a state machine of your own, see [`simulate`].**
 //!
-//! Each module may use only those above it in this list (`tests/layers.rs` checks that):
+//! Marks are rare situations that some run must reach. Each module may use only the modules above
+//! it in this list (`tests/layers.rs` checks that):
 //!
 //! | module | contents |
 //! |---|---|

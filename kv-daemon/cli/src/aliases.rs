@@ -1,19 +1,21 @@
-//! Accepts some command lines of similar programs, by translating them to those of `kv`.
+//! Accepts some command lines of similar programs, by translating them to the syntax of `kv`.
 
 use std::ffi::OsString;
 
 /// Translates the arguments after the name of the program:
 ///
-/// - `put -k K -v V` is `put K V`, and so on for `get` and `delete`;
-/// - `join-cluster` is `serve`;
-/// - `--timeout 10` means seconds.
+/// - `put -k K -v V` becomes `put K V`, and likewise for `get` and `delete`;
+/// - `join-cluster` becomes `serve`;
+/// - `--timeout 10` becomes `--timeout 10s`.
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
-    let mut has_keys = false;
+    let mut is_key_command = false;
+    // Where the argument of `-v` is in `translated`. The key has to come before it.
+    let mut value_at = None;
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match argument.to_str() {
-            // What follows belongs to another program.
+            // The arguments after `--` belong to another program: pass them on unchanged.
             Some("--") => {
                 translated.push(argument);
                 translated.extend(arguments);
@@ -21,11 +23,16 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
             }
             Some("join-cluster") if translated.is_empty() => translated.push("serve".into()),
             Some("put" | "get" | "delete") => {
-                has_keys = true;
+                is_key_command = true;
                 translated.push(argument);
             }
-            Some("-k" | "--key" | "-v" | "--value") if has_keys => {
-                translated.extend(arguments.next())
+            Some("-k" | "--key") if is_key_command => {
+                let at = value_at.unwrap_or(translated.len());
+                translated.splice(at..at, arguments.next());
+            }
+            Some("-v" | "--value") if is_key_command => {
+                value_at = Some(translated.len());
+                translated.extend(arguments.next());
             }
             Some("--timeout") => {
                 translated.push(argument);
@@ -50,6 +57,7 @@ mod tests {
     fn command_lines_are_translated() {
         for (line, expected) in [
             ("put -p 3001 -k foo -v bar", "put -p 3001 foo bar"),
+            ("put -v bar -p 3001 -k foo", "put foo bar -p 3001"),
             ("get --key foo", "get foo"),
             ("join-cluster -p 3002", "serve -p 3002"),
             ("--timeout 10 get a", "--timeout 10s get a"),

@@ -70,7 +70,7 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
         }
     } else {
         out.write_all(&record.value)?;
-        // On a terminal the next prompt needs its own line. Elsewhere the output must be exact.
+        // On a terminal the next prompt needs its own line. A pipe or file gets the exact bytes.
         if !args.raw && io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
             out.write_all(b"\n")?;
         }
@@ -102,8 +102,8 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     Ok(())
 }
 
-/// `kv list`: prints page by page, so that a long list needs little memory. A table has to be
-/// complete before the width of its columns is known.
+/// `kv list`: prints page by page, so that a long list needs little memory. Only the table format
+/// is buffered, because the column widths depend on all rows.
 pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut listing = session.client.list(ListOptions {
         prefix: Bytes::from(args.prefix.into_bytes()),
@@ -123,7 +123,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let mut table = Table::new(headings);
     let mut out = output::stdout();
     let (mut count, mut more) = (0u64, true);
-    if session.format == Format::Json {
+    if session.format == Format::Json && !session.json_lines {
         write!(out, "{{\"items\":[")?;
     }
     while more && 0 < left {
@@ -134,6 +134,10 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         more = page.more;
         for item in page.items {
             match session.format {
+                Format::Json if session.json_lines => {
+                    let shown = fields(&item.key, &item.record, !args.keys);
+                    writeln!(out, "{}", Value::Object(shown))?;
+                }
                 Format::Json => {
                     let comma = if count == 0 { "\n" } else { ",\n" };
                     let shown = fields(&item.key, &item.record, !args.keys);
@@ -150,6 +154,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         }
     }
     match session.format {
+        Format::Json if session.json_lines => {}
         Format::Json => writeln!(out, "\n],\"count\":{count},\"more\":{more}}}")?,
         Format::Plain => {}
         Format::Table => table.write_columns(&mut out)?,
@@ -192,8 +197,8 @@ fn columns(item: &Item, keys_only: bool) -> Vec<String> {
     fields
 }
 
-/// The stable JSON fields of a key. Bytes that are not UTF-8 are encoded as base64, in a field with
-/// the suffix `_b64`.
+/// The JSON fields of a key. Scripts rely on their names. Bytes that are not UTF-8 are encoded as
+/// base64, in a field with the suffix `_b64`.
 pub fn fields(key: &[u8], record: &Record, with_value: bool) -> Map<String, Value> {
     let mut fields = Map::new();
     insert_bytes(&mut fields, "key", key);

@@ -1,9 +1,10 @@
-//! The commands that change keys depending on what they hold: `kv txn`, `incr` and `cas`.
+//! The commands that change keys depending on their current values: `kv txn`, `incr` and `cas`.
 
 use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
+use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
 use kv_client::json::transaction_result::ResultJson;
 use kv_client::{Error, Precondition};
@@ -26,10 +27,10 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     let command = parse(&json)
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
     let result = session.client.transaction(&command).await?;
-    output::print_json(&ResultJson(&result))?;
+    output::print_json(&ResultJson(&result, ValueEncoding::Text))?;
     match result.succeeded {
         true => Ok(()),
-        // The result was printed.
+        // No message, because the result was already printed.
         false => Err(CliError::new(CONDITION, "")),
     }
 }
@@ -87,7 +88,7 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
                 }
                 return Ok(());
             }
-            // Somebody else has changed it in the meantime.
+            // Another client changed the key after we read it: try again.
             Err(Error::ConditionFailed { .. }) => {}
             Err(error) => return Err(error.into()),
         }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::Command;
 
 use kv_client::WatchOptions;
-use kv_client::json::EventJson;
+use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 
@@ -57,15 +57,16 @@ fn print(
 ) -> std::io::Result<()> {
     let kind = if event.record.is_some() { "put" } else { "delete" };
     if format == Format::Json {
-        let json = serde_json::to_string(&EventJson { event, with_previous })?;
-        // The fields of the event, and its kind.
+        let json = EventJson { event, with_previous, encoding: ValueEncoding::Text };
+        let json = serde_json::to_string(&json)?;
+        // Insert the event's kind as the first field of the JSON object.
         return writeln!(out, "{{\"event\":\"{kind}\",{}", &json[1..]);
     }
     let value = event.record.as_ref().map_or(String::new(), |record| escaped(&record.value));
     writeln!(out, "{kind}\t{}\t{value}", escaped(&event.key))
 }
 
-/// Runs a command with the event in its environment. It does not matter how the command ends.
+/// Runs a command with the event in its environment. The command's exit status is ignored.
 fn run(program: &str, arguments: &[String], event: &Event) -> Result<(), CliError> {
     let mut command = Command::new(program);
     command.args(arguments);

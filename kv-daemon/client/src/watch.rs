@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::Client;
 use crate::classify::problem;
-use crate::error::Error;
+use crate::error::{Error, Problem};
 use crate::headers::REVISION;
 use crate::json::parse_event;
 use crate::pool::{Call, ExchangeError, Reply};
@@ -25,12 +25,12 @@ use crate::retry::{backoff, random};
 use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
-/// A server sends something at least every 15 seconds. A connection on which nothing came for this
-/// time is broken.
+/// A server sends something at least every 15 seconds. A connection that is silent for this long is
+/// considered broken.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
-/// The longest event, in bytes. One with the largest possible values is longer and cannot be
-/// received.
+/// The size limit for one event, in bytes. An event that carries a value of the largest possible
+/// size exceeds this limit and cannot be received.
 const EVENT_BYTES_MAX: usize = 1 << 30;
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -40,9 +40,9 @@ static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub struct WatchOptions {
     /// The keys.
     pub range: KeyRange,
-    /// Begin with the change at this position, or the first one after it; `None`: with the next
-    /// change. To miss nothing after a read, give its revision plus one. Only for keys of a single
-    /// cluster, because each has its own revisions.
+    /// Begin with the change at this position, or the first one after it; `None`: begin with the
+    /// next change. To miss nothing after a read, pass the revision of the read plus one. Use this
+    /// only for keys of a single cluster, because each cluster has its own revisions.
     pub from: Option<EventId>,
     /// Include the record before each change.
     pub with_previous: bool,
@@ -57,9 +57,10 @@ pub struct Watcher {
 
 impl Client {
     /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
-    /// of them, the events of all clusters are merged; then only those of one cluster are in order.
+    /// of them, the events of all clusters are merged; events are then ordered only within each
+    /// cluster.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
-        // A slow receiver holds up the connection, and not a queue here.
+        // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         let is_sharded = self.is_sharded().await;
@@ -80,7 +81,8 @@ impl Client {
                 client: self.clone(),
                 options: options.clone(),
                 servers,
-                last_id: options.from.map(|first| id_before(first).to_string()),
+                resume_after: options.from.map(|first| id_before(first).to_string()),
+                has_received: false,
                 events: sender.clone(),
             };
             tasks.spawn(cluster.run());
@@ -95,7 +97,7 @@ impl Watcher {
     /// # Errors
     /// [`Error::Unavailable`] if no server could be reached for as long as the timeout of the
     /// client; the watch goes on trying. Any other error ends the watch of one cluster. After the
-    /// last one has ended, `next` returns `None`.
+    /// watches of all clusters have ended, `next` returns `None`.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         self.events.recv().await
     }
@@ -106,16 +108,20 @@ struct ClusterWatch {
     client: Client,
     options: WatchOptions,
     servers: Arc<Servers>,
-    /// The position of the last event, or of the beginning.
-    last_id: Option<String>,
+    /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
+    /// event, the position just before the start of the watch.
+    resume_after: Option<String>,
+    /// Whether the current connection has delivered a message, even if only a progress report.
+    has_received: bool,
     events: mpsc::Sender<Result<Event, Error>>,
 }
 
 /// Why a connection has ended.
+#[derive(Debug)]
 enum Ended {
     /// Try the next server.
     Retry(String),
-    /// Tell the receiver.
+    /// Report the error to the receiver, and stop.
     Fatal(Error),
     /// Nobody receives the events any more.
     Dropped,
@@ -128,10 +134,8 @@ impl ClusterWatch {
         loop {
             let index = self.servers.index(attempt);
             let server = self.servers.list()[index].clone();
-            let before = self.last_id.clone();
             let ended = self.follow(&server).await;
-            if before != self.last_id {
-                // The server has sent something.
+            if std::mem::take(&mut self.has_received) {
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
             }
@@ -163,7 +167,7 @@ impl ClusterWatch {
         if self.options.with_previous {
             push_param(&mut call.target, "prev", b"true");
         }
-        if let Some(id) = self.last_id.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
+        if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
             call.headers.insert(&LAST_EVENT_ID, id);
         }
         let deadline = Instant::now() + self.client.settings().timeout;
@@ -178,18 +182,19 @@ impl ClusterWatch {
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
             return refused(&Reply { status: head.status, headers: head.headers, body });
         }
-        if self.last_id.is_none() {
+        if self.resume_after.is_none() {
             let begin = head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
-            self.last_id = begin.map(str::to_owned);
+            self.resume_after = begin.map(str::to_owned);
         }
         let mut messages = MessageReader::default();
         loop {
             let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => return Ended::Retry("the server ended the watch".to_owned()),
-                Ok(Err(why)) => return Ended::Retry(why),
+                Ok(Err(ended)) => return ended,
                 Err(_) => return Ended::Retry("nothing was received for too long".to_owned()),
             };
+            self.has_received = true;
             match &*message.kind {
                 "put" | "delete" => {
                     let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
@@ -206,7 +211,7 @@ impl ClusterWatch {
                 _ => {}
             }
             if !message.id.is_empty() {
-                self.last_id = Some(message.id);
+                self.resume_after = Some(message.id);
             }
             if self.events.is_closed() {
                 return Ended::Dropped;
@@ -245,21 +250,21 @@ struct Message {
 #[derive(Default)]
 struct MessageReader {
     buffer: BytesMut,
-    /// Up to here, the buffer has no end of a line.
+    /// How many bytes at the start of `buffer` are known to contain no newline.
     searched: usize,
     message: Message,
 }
 
 impl MessageReader {
     /// Reads the next event; `None` at the end of the body.
-    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, String> {
+    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, Ended> {
         loop {
             if let Some(message) = self.take() {
                 return Ok(Some(message));
             }
             match body.frame().await {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(error.to_string()),
+                Some(Err(error)) => return Err(Ended::Retry(error.to_string())),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.push(&data)?;
@@ -269,9 +274,14 @@ impl MessageReader {
         }
     }
 
-    fn push(&mut self, data: &Bytes) -> Result<(), String> {
+    fn push(&mut self, data: &Bytes) -> Result<(), Ended> {
         if EVENT_BYTES_MAX < self.buffer.len() + data.len() {
-            return Err("an event is too large".to_owned());
+            // Every server would send the same event again, so a retry cannot help.
+            return Err(Ended::Fatal(Error::TooLarge(Problem {
+                title: "an event is too large".to_owned(),
+                detail: "Read the keys again, and begin a new watch after that read.".to_owned(),
+                ..Problem::default()
+            })));
         }
         self.buffer.extend_from_slice(data);
         Ok(())
@@ -287,7 +297,7 @@ impl MessageReader {
             let line = line.trim_end_matches('\r');
             if line.is_empty() {
                 let message = std::mem::take(&mut self.message);
-                // A comment is followed by an empty line too.
+                // An empty line also follows a comment, which is not an event: skip it.
                 if message != Message::default() {
                     return Some(message);
                 }
@@ -333,5 +343,14 @@ mod tests {
             }
             assert_eq!(found, expected, "parts of {size} bytes");
         }
+    }
+
+    /// Regression: a watch used to reconnect for ever, and to receive the same event each time.
+    #[test]
+    fn an_event_that_is_too_large_ends_the_watch() {
+        // These zeros are never read, so they take no real memory.
+        let data = Bytes::from(vec![0; EVENT_BYTES_MAX + 1]);
+        let ended = MessageReader::default().push(&data);
+        assert!(matches!(ended, Err(Ended::Fatal(Error::TooLarge(_)))), "{ended:?}");
     }
 }

@@ -44,7 +44,7 @@ pub struct BackupInfo {
     pub format: u32,
     /// The id of the cluster.
     pub cluster: String,
-    /// When it was made, in seconds since 1970.
+    /// When the backup was made, in seconds since 1970.
     pub created: u64,
     /// The revision of the store.
     pub revision: u64,
@@ -56,10 +56,19 @@ pub struct BackupInfo {
     pub last: (u64, u64),
 }
 
+/// A backup whose checksums are all correct.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VerifiedBackup {
+    /// What the backup contains.
+    pub info: BackupInfo,
+    /// The XXH64 of the snapshot. It equals the [`Store::digest`] of the restored store.
+    pub digest: u64,
+}
+
 /// Why a file is not a valid backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupError {
-    /// The byte of the file at which it is noticed.
+    /// The byte offset in the file at which the problem was found.
     pub position: u64,
     /// What is wrong.
     pub what: String,
@@ -112,7 +121,8 @@ impl BackupEncoder {
     }
 
     /// The next bytes of the file; `None` after the last. Takes about a millisecond, except for the
-    /// beginning of the snapshot: all leases and kept answers are encoded at once.
+    /// beginning of the snapshot: all leases, and all answers kept for retried writes, are encoded
+    /// at once.
     pub fn next_piece(&mut self) -> Option<Bytes> {
         let mut out = Vec::new();
         match &self.next {
@@ -165,7 +175,7 @@ fn checksum(position: u64, length: [u8; 4], content: &[u8]) -> u32 {
 ///
 /// # Errors
 /// The file is damaged or not a backup. The error says where.
-pub fn verify(file: impl Read) -> Result<BackupInfo, BackupError> {
+pub fn verify(file: impl Read) -> Result<VerifiedBackup, BackupError> {
     read(file, |_| Ok(()))
 }
 
@@ -177,16 +187,16 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     let mut store = SharedStore::new();
     let mut step = |step| store.restore(step).map_err(|malformed| malformed.to_string());
     step(Restore::Begin).expect("an empty store can be restored");
-    let info = read(file, |piece| step(Restore::Piece(piece)))?;
+    let info = read(file, |piece| step(Restore::Piece(piece)))?.info;
     let restored = step(Restore::End).map_err(|what| BackupError { position: 0, what });
     restored.map(|()| (info, store))
 }
 
-/// Reads a backup, and hands over each piece of the snapshot.
+/// Reads a backup, and passes each block of the snapshot to `take`.
 fn read(
     file: impl Read,
     mut take: impl FnMut(Bytes) -> Result<(), String>,
-) -> Result<BackupInfo, BackupError> {
+) -> Result<VerifiedBackup, BackupError> {
     let mut reader = Reader { file, position: 0 };
     if reader.take(MAGIC.len())? != MAGIC[..] {
         return Err(BackupError { position: 0, what: "this is not a backup of kv".to_owned() });
@@ -215,7 +225,7 @@ fn read(
         });
     }
     match reader.file.read(&mut [0]) {
-        Ok(0) => Ok(info),
+        Ok(0) => Ok(VerifiedBackup { info, digest: digest.finish() }),
         _ => Err(reader.error("there is something after the end")),
     }
 }

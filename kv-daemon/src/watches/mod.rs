@@ -1,9 +1,9 @@
-//! The watches of this node: who waits for changes of which keys.
+//! Tracks the open watches of this node, and wakes them when their keys change.
 //!
 //! A watch is a position in the history of the store ([`kv_service::watch::Watch`]), so it needs no
 //! queue here. One task looks at each change once, and wakes the watches whose range may contain
-//! the key. Each of them then reads the history itself. While there are no watches, all this costs
-//! a write one atomic load.
+//! the key. Each woken watch then reads the history itself. While there are no watches, the
+//! overhead per write is one atomic load.
 
 mod forgotten;
 mod interests;
@@ -18,18 +18,18 @@ use tokio::sync::Notify;
 use self::forgotten::Forgotten;
 use self::interests::Interests;
 use self::signal::Signal;
-use crate::node::{KvNode, Serving};
+use crate::node::KvNode;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
 use kv_service::store::shared::{Notice, SharedStore};
 use kv_service::watch::Watch;
 
-/// How many changes are looked at under one lock of the store.
+/// How many changes are processed each time the store is locked.
 const CHANGES_PER_STEP: usize = 1000;
 
-/// A node without a leader for this time ends its watches, so that their clients look for another
-/// node.
+/// A node that has had no leader for this long ends its watches, so that their clients look for
+/// another node.
 const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct Watches {
     /// The number of open watches.
     count: AtomicU64,
     last_number: AtomicU64,
-    /// How often all watches were ended.
+    /// Counts the calls of `end_all`. A watch has ended if this count has changed since it opened.
     ended: AtomicU64,
     /// The watches were woken for all changes up to this revision.
     woken_up_to: AtomicU64,
@@ -47,12 +47,12 @@ pub struct Watches {
     forgotten: Forgotten,
 }
 
-/// An open watch. Dropping it ends it.
+/// An open watch. Dropping this value ends the watch.
 pub struct OpenWatch {
     node: Arc<KvNode>,
     range: KeyRange,
     number: u64,
-    /// The value of `ended` when it began.
+    /// The value of `Watches::ended` when this watch was opened.
     ended: u64,
     opened: Instant,
     wake: Arc<Signal>,
@@ -84,7 +84,8 @@ impl Watches {
 }
 
 impl OpenWatch {
-    /// Registers a watch. Only changes after this wake it, so read the store after this.
+    /// Registers a watch. Only later changes wake the watch, so register first and read the store
+    /// afterwards.
     pub fn new(node: Arc<KvNode>, range: KeyRange) -> OpenWatch {
         let watches = &node.watches;
         let number = watches.last_number.fetch_add(1, Ordering::Relaxed);
@@ -103,10 +104,12 @@ impl OpenWatch {
         self.wake.raised().await;
     }
 
-    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other keys, so
-    /// it does not matter if those are forgotten. If it has more to read afterwards, it is woken.
+    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other
+    /// keys, so it does not matter if those changes were compacted. If more events remain
+    /// afterwards, the watch is woken again.
     pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
-        // This must be read first, because it is increased after the watches were woken.
+        // Load `woken_up_to` before calling `wake.take()`. `run` increases it only after waking the
+        // watches, so `take` then covers every change up to the loaded revision.
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
         watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
         let events = watch.read(store).or_else(|compacted| {
@@ -119,7 +122,7 @@ impl OpenWatch {
         events
     }
 
-    /// Sets a watch back, to read the events from this revision on again later.
+    /// Moves a watch back, so that its next read starts at `revision` again.
     pub fn rewind(&self, watch: &mut Watch, revision: u64) {
         *watch = Watch::from(self.range.clone(), EventId { revision, number: 0 });
         self.wake.raise(0);
@@ -142,14 +145,15 @@ impl Drop for OpenWatch {
 pub async fn run(node: Arc<KvNode>) {
     let Some(serving) = node.serving() else { return };
     let mut seen = EventId { revision: serving.store.revision() + 1, number: 0 };
-    // A watch that began before this may wait for one of the changes that are skipped here.
+    // This task skips the changes before `seen`. A watch that is already open may be waiting for
+    // one of those changes, so wake all watches once.
     node.watches.lock().wake_all();
     let mut leaderless_since = None;
     while !serving.handle.status().stopped {
         node.watches.forgotten.drop_old();
         let changed = node.watches.changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            seen = wake_for_changes(&node, serving, seen);
+            seen = wake_for_changes(&node, &serving.store, seen);
             node.watches.woken_up_to.store(seen.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
@@ -169,9 +173,9 @@ pub async fn run(node: Arc<KvNode>) {
 }
 
 /// Wakes the watches for all changes from `next` on. Returns the id to continue with.
-fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> EventId {
+fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> EventId {
     loop {
-        let (store, interests) = (&serving.store, node.watches.lock());
+        let interests = node.watches.lock();
         let wake = |key: &[u8]| interests.wake(key, next);
         let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
             let history = node.watches.forgotten.find(next.revision, node.started);
@@ -181,13 +185,70 @@ fn wake_for_changes(node: &KvNode, serving: &Serving, mut next: EventId) -> Even
             Ok(after) if after.revision <= store.revision() => next = after,
             Ok(after) => return after,
             // The history was compacted or replaced, so every watch has to read the store. The
-            // position to continue from is read before they are woken, so that no later change is
-            // skipped.
+            // position to continue from is read before the watches are woken, so that no later
+            // change is skipped.
             Err(_) => {
                 let next = EventId { revision: store.revision() + 1, number: 0 };
                 interests.wake_all();
                 return next;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::FutureExt;
+    use raft_core::bootstrap::Identity;
+    use raft_core::state_machine::StateMachine;
+    use raft_core::types::{LogPosition, NodeId};
+
+    use super::*;
+    use crate::node::NodeTls;
+    use crate::quota::Quota;
+    use crate::sharding::ShardingState;
+    use kv_service::request::{Condition, Request};
+    use kv_service::store::command::Command;
+
+    /// The encoded command that removes the changes before revision 3 from the history.
+    const COMPACT_TO_3: Bytes = Bytes::from_static(&[4, 3]);
+
+    fn put(key: &'static str) -> Bytes {
+        let (value, condition) = (Bytes::new(), Condition::default());
+        Command::encode_request(&Request::Put { key: key.into(), value, condition }).unwrap()
+    }
+
+    #[test]
+    fn a_watch_gets_writes_that_were_compacted_before_it_was_woken() {
+        let me = Identity { node_id: NodeId(1), name: "node1".into(), address: "a:1".into() };
+        let (sharding, tls) = (ShardingState::new(None, None, None, 1), NodeTls::default());
+        let node =
+            Arc::new(KvNode::new(me, 1, Quota::new(1), sharding, tls, serde_json::Value::Null));
+        let (mut store, listener) = (SharedStore::new(), Arc::clone(&node));
+        store.on_change(move |notice| listener.watches.store_changed(notice));
+        let start = EventId { revision: 2, number: 0 };
+        let open_watch = |key: &[u8]| {
+            let range = KeyRange::of_key(key);
+            (OpenWatch::new(Arc::clone(&node), range.clone()), Watch::from(range, start))
+        };
+        let ((open, mut watch), (idle, _)) = (open_watch(b"a"), open_watch(b"c"));
+
+        for command in [put("a"), put("b"), COMPACT_TO_3] {
+            store.apply(LogPosition::default(), &command);
+        }
+        assert_eq!(store.view().oldest_revision(), 3);
+
+        wake_for_changes(&node, &store, start);
+        assert!(open.changed().now_or_never().is_some());
+        assert!(idle.changed().now_or_never().is_none(), "a watch of another key is not woken");
+        let events = open.read(&mut watch, &store).unwrap();
+        assert_eq!(Vec::from_iter(events.iter().map(|it| it.id)), [start]);
+        assert_eq!(open.read(&mut watch, &store), Ok(Vec::new()));
+
+        // Let the clock advance, so that the next watch is opened after the compaction.
+        std::thread::sleep(Duration::from_millis(1));
+        let (late, mut watch) = open_watch(b"a");
+        assert_eq!(late.read(&mut watch, &store), Err(Compacted { oldest: 3 }));
     }
 }

@@ -1,4 +1,5 @@
-//! Backups, and moving keys between clusters: `kv backup`, `--restore`, `kv export`, `import` and `mirror`.
+//! Backups, and moving keys between clusters: `kv backup`, `--restore`, `kv export`, `import` and
+//! `mirror`.
 
 use std::fs;
 use std::process::Stdio;
@@ -8,13 +9,15 @@ use std::thread;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::daemon::Setup;
 use crate::support::fake_server::{FakeServer, Reaction, answer, problem};
 use crate::support::http::{Connection, Request};
 use crate::support::kv::{command, kv, kv_with_stdin};
 use crate::support::one_node::OneNode;
-use crate::support::wait_until;
+use crate::support::sandbox::Sandbox;
+use crate::support::{SetOnDrop, wait_until};
 
-/// Each transaction writes a key of its own and the same number to the key `last`.
+/// Writes `number` to the keys `k{number}` and `last` in one transaction.
 fn write(port: u16, number: u64) {
     let put = |key: String| json!({"put": {"key": key, "value": number.to_string()}});
     let transaction = json!({"success": [put(format!("k{number}")), put("last".to_owned())]});
@@ -51,7 +54,7 @@ fn a_backup_under_load_restores_one_consistent_state() {
     let count = restored.get("/kv?count").json()["count"].as_u64().unwrap();
     assert_eq!(count, last + 2, "every transaction is there as a whole or not at all");
     assert_eq!(restored.get(&format!("/kv/k{last}")).text(), last.to_string());
-    // Revisions of the old cluster fit nothing here.
+    // Revisions jump far ahead, so that no revision of the old cluster matches a restored key.
     assert!(1 << 32 < restored.get("/kv/last").header("kv-revision").parse::<u64>().unwrap());
     write(restored.port(), last + 1);
 
@@ -66,6 +69,43 @@ fn a_backup_under_load_restores_one_consistent_state() {
     assert!(refused.code == Some(2) && refused.err.contains("at byte"), "{refused:?}");
 }
 
+/// The keys and values of a list that fits on one page.
+fn keys_and_values(page: &Value) -> Vec<(&Value, &Value)> {
+    assert_eq!(page["next"], Value::Null);
+    page["items"].as_array().unwrap().iter().map(|item| (&item["key"], &item["value"])).collect()
+}
+
+#[test]
+fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
+    let (sandbox, source) = (Sandbox::new(), OneNode::start(""));
+    let file = sandbox.root().join("all.backup").display().to_string();
+    let (port, stop) = (source.port(), AtomicBool::new(false));
+    let made = thread::scope(|scope| {
+        let _stop = SetOnDrop(&stop);
+        scope.spawn(|| {
+            // The keys repeat, so that they fit on one page however long the backup takes.
+            let numbers = (0..1000).cycle().take_while(|_| !stop.load(Ordering::Relaxed));
+            numbers.for_each(|number| write(port, number));
+        });
+        wait_until("there are some keys", || source.get("/kv/k100").status == 200);
+        kv(&["-p", &port.to_string(), "backup", &file, "--format", "json"]).json()
+    });
+    source.put("/kv/later", b"1");
+    let digest = format!("digest {}", made["digest"].as_str().unwrap());
+    let verified = kv(&["backup", "verify", &file]);
+    assert!(verified.err.contains(&digest), "{digest}: {verified:?}");
+
+    let mut setup = Setup::new(sandbox.root(), "restored", sandbox.port());
+    setup.flags = vec!["--restore".to_owned(), file];
+    let mut restored = setup.start();
+    restored.wait_ready();
+    restored.wait_log(&digest);
+    let then = source.get(&format!("/kv?limit=10000&rev={}", made["backup"]["revision"])).json();
+    let now = restored.get("/kv?limit=10000").unwrap().json();
+    assert!(100 < keys_and_values(&then).len());
+    assert_eq!(keys_and_values(&now), keys_and_values(&then));
+}
+
 #[test]
 fn backups_are_written_in_an_interval_and_old_ones_removed() {
     let (dir, node) = (TempDir::new().unwrap(), OneNode::start(""));
@@ -78,7 +118,7 @@ fn backups_are_written_in_an_interval_and_old_ones_removed() {
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.ends_with(".backup")).collect::<Vec<_>>()
     };
-    wait_until("the first two were removed", || {
+    wait_until("the first backup is removed and two remain", || {
         node.put("/kv/a", b"1");
         revision += 1;
         let names = names();
@@ -106,7 +146,8 @@ fn keys_are_exported_imported_and_mirrored() {
     fs::write(&file, b"app/color\tgreen\nother\t1\t2\n").unwrap();
     let replaced = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
     assert!(replaced.err.ends_with("wrote 2 keys\ndeleted 1 key\n"), "{replaced:?}");
-    // Nothing is deleted by mistake.
+    // `--replace` refuses likely mistakes: piped input, an empty prefix, or a prefix that no
+    // imported key has.
     for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 1)] {
         let refused = kv_with_stdin(&["-p", &ports[1], "import", file, "--replace", prefix], b"");
         assert_eq!(refused.code, Some(code), "{refused:?}");
@@ -120,10 +161,10 @@ fn keys_are_exported_imported_and_mirrored() {
     let target = format!("http://127.0.0.1:{}", ports[1]);
     let mut mirror = command(&["-p", &ports[0], "mirror", &target, "--prefix", "app/"]);
     let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("it copies what is there", || to.get("/kv/app/size").text() == "xl");
+    wait_until("the mirror copies the existing keys", || to.get("/kv/app/size").text() == "xl");
     from.put("/kv/app/color", b"red");
     from.ask("DELETE", "/kv/app/size", &[], b"");
-    wait_until("it copies changes", || {
+    wait_until("the mirror copies changes", || {
         to.get("/kv/app/color").text() == "red" && to.get("/kv/app/size").status == 404
     });
     assert!(!kv(&["-p", &ports[0], "export"]).text().contains("locks"), "a lock is not copied");
@@ -133,7 +174,8 @@ fn keys_are_exported_imported_and_mirrored() {
     assert!(itself.code == Some(2) && itself.err.contains("same cluster"), "{itself:?}");
 }
 
-/// After a gap in the changes, a mirror deleted all keys of its target that the source did not have.
+/// Regression: after missing changes because of a compaction, a mirror used to delete all keys of
+/// its target that the source did not have.
 #[test]
 fn a_mirror_deletes_only_what_it_has_copied() {
     for delete in [false, true] {
@@ -141,7 +183,7 @@ fn a_mirror_deletes_only_what_it_has_copied() {
             "/cluster/status" => answer(200, r#"{"cluster":"source"}"#),
             "/kv" => {
                 let item = |key| json!({"key": key, "value": "1", "revision": 1, "create_revision": 1, "version": 1});
-                // `old` is deleted during the gap.
+                // `old` is deleted while the mirror is missing changes.
                 let keys = if earlier == 0 { &["kept", "old"][..] } else { &["kept"] };
                 let items: Vec<Value> = keys.iter().map(item).collect();
                 answer(
@@ -161,7 +203,7 @@ fn a_mirror_deletes_only_what_it_has_copied() {
         let source_url = source.url();
         let mut mirror = command(&[&["-s", &source_url, "mirror", &target], flags].concat());
         let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-        wait_until("it has copied everything again", || source.requests("/watch").len() == 2);
+        wait_until("the mirror has copied all again", || source.requests("/watch").len() == 2);
         let left = kv(&["-s", &target, "list", "--keys"]);
         let own = if delete { "" } else { "own\n" };
         assert_eq!(left.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));
@@ -180,5 +222,7 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     assert_eq!(kv(&["-p", &port, "backup", link.to_str().unwrap()]).code, Some(0));
     assert!(link.is_symlink() && fs::read(&file).unwrap().starts_with(b"KVBACKUP"));
     assert_eq!(kv(&["-p", &port, "backup", "/dev/null"]).code, Some(0));
+    let directory = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);
+    assert!(directory.err.contains("name a file, or add --every"), "{directory:?}");
     assert!(!fs::metadata("/dev/null").unwrap().is_file());
 }

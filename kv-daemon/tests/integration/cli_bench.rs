@@ -2,6 +2,7 @@
 //! is not tested.
 
 use crate::support::daemon::{Daemon, Setup};
+use crate::support::fake_server::{FakeServer, answer, problem, put_answer};
 use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 use serde_json::Value;
@@ -63,7 +64,8 @@ fn bench_counts_what_the_server_did() {
     let ran = kv(&args).json();
     assert_eq!(keys_below(&daemon, "bench/"), 70);
     assert_eq!((&ran["missing"], &ran["writes"]["requests"]), (&0.into(), &0.into()));
-    // At 200 requests per second, 60 are due in 0.3 s. Each of them is answered or not started.
+    // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or counted
+    // as not started.
     let (reads, not_started) = (ran["reads"]["requests"].as_u64(), ran["not_started"].as_u64());
     assert_eq!(reads.unwrap() + not_started.unwrap(), 60, "{ran}");
 }
@@ -109,5 +111,25 @@ fn charts_are_complete_svg_files() {
         for tag in ["<title>", "class=\"a\"", "class=\"b\""] {
             assert!(svg.contains(tag), "{chart}: {tag}");
         }
+    }
+}
+
+/// Regression: if `/metrics` failed before the run, all requests since the start of that server
+/// were counted as part of the run.
+#[test]
+fn bench_reports_no_server_time_if_metrics_are_missing() {
+    for first_status in [200, 503] {
+        let server = FakeServer::start(move |request, earlier| match request.path() {
+            "/metrics" => {
+                let name = "kv_http_request_duration_seconds";
+                let line = |kind| format!("{name}_{kind}{{route=\"/kv/{{key}}\"}} {earlier}\n");
+                answer(if earlier == 0 { first_status } else { 200 }, line("count") + &line("sum"))
+            }
+            "/carp" => problem(404, "no-map", None),
+            _ => put_answer(),
+        });
+        let ran = kv(&["-s", &server.url(), "bench", "--seconds", "0.3", "--clients", "1"]);
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        assert_eq!(ran.err.contains("the servers needed"), first_status == 200, "{ran:?}");
     }
 }

@@ -1,14 +1,16 @@
 //! The client library against fake servers with scripted answers: when a request is retried, when
 //! it must not be, and how the client uses the shard map.
 
+use std::net::TcpListener;
 use std::time::Duration;
 
 use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_port, get_answer, problem, put_answer,
 };
+use crate::support::http::Connection;
 use carp::{Change, Epoch, Member, MemberId, Moved, ShardMap, Slot, SlotBits};
 use kv_client::pool::Call;
-use kv_client::{Client, Error, Precondition, Settings};
+use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
 use serde_json::json;
 
 fn client(servers: &[String]) -> Client {
@@ -57,7 +59,8 @@ async fn a_write_with_unknown_outcome_is_never_sent_twice() {
     assert_eq!(reports_unknown.requests("/kv/k").len(), 1);
 }
 
-/// With `repeat_writes`, all attempts have the same key, by which the servers recognize the write.
+/// With `repeat_writes`, all attempts carry the same `Idempotency-Key`, by which the servers
+/// recognize the write.
 #[tokio::test]
 async fn a_write_with_an_idempotency_key_is_repeated() {
     let closes = FakeServer::start(|_, _| Reaction::Close);
@@ -87,7 +90,8 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
     assert!(matches!(error, Error::OutcomeUnknown(_)), "{error:?}");
 }
 
-/// Otherwise one busy client could keep all others from writing.
+/// If the server has no room to store another answer, the client retries without an
+/// `Idempotency-Key`. Otherwise one busy client could keep all other clients from writing.
 #[tokio::test]
 async fn a_write_does_without_an_idempotency_key_if_there_is_no_room_for_its_answer() {
     let server = FakeServer::start(|_, earlier| match earlier {
@@ -187,7 +191,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// A map of two clusters with one server each, and a key that the first one owns.
+/// A map of two clusters with one server each, and a key that cluster `a` owns.
 fn map_of_two(a: &str, b: &str) -> (ShardMap, String) {
     let members =
         vec![Member::new(id("a"), vec![a.to_owned()]), Member::new(id("b"), vec![b.to_owned()])];
@@ -317,7 +321,7 @@ async fn an_answer_with_a_larger_epoch_makes_the_client_fetch_the_map() {
     assert_eq!(b.requests(&path)[0].header("carp-epoch"), "2");
 }
 
-/// One cluster has no map, for example because it is new. The other clusters may have one.
+/// If one cluster has no map, for example because it is new, the client asks the other clusters.
 #[tokio::test]
 async fn a_cluster_without_a_map_does_not_hide_a_newer_one() {
     let new = FakeServer::start(|_, earlier| match earlier {
@@ -363,8 +367,7 @@ async fn if_the_owner_does_not_answer_a_newer_map_is_fetched() {
     assert_eq!(a.requests(&format!("/kv/{key}"))[0].header("carp-epoch"), "2");
 }
 
-/// The connection is not encrypted, so it must not be used for an `https://` URL of the same
-/// server.
+/// An unencrypted connection must not be reused for an `https://` URL of the same server.
 #[tokio::test]
 async fn a_connection_is_only_reused_for_the_same_url() {
     let server = FakeServer::start(|_, _| put_answer());
@@ -375,7 +378,7 @@ async fn a_connection_is_only_reused_for_the_same_url() {
     assert!(server.requests("/secret").is_empty());
 }
 
-/// The other clusters of the shard map have other keys.
+/// A failed backup is not retried at another cluster of the shard map, which holds different keys.
 #[tokio::test]
 async fn a_backup_comes_only_from_the_given_servers() {
     let b = FakeServer::start(|_, _| answer(200, "the keys of b"));
@@ -403,8 +406,8 @@ async fn the_name_of_a_member_is_encoded() {
     assert_eq!(server.requests("/cluster/nodes/node%204").len(), 1);
 }
 
-/// A node that has just started does not have the map yet. Its answers name its cluster if there
-/// are others.
+/// A node that has just started cannot return the map yet, but its answers name its cluster if
+/// there are several clusters. The client then repeats the request with `scatter=true`.
 #[tokio::test]
 async fn all_clusters_are_asked_even_if_the_map_is_not_known() {
     let server = FakeServer::start(|request, _| {
@@ -443,4 +446,28 @@ async fn a_list_covers_all_clusters_if_there_are_several() {
         assert_eq!((page.items.len(), page.more), (1, false));
         assert_eq!(server.requests("/kv")[0].target.contains("scatter=true"), scatters);
     }
+}
+
+/// Regression: a watch without changes reported `Unavailable` as soon as its connection broke, if
+/// that connection had lasted longer than the timeout.
+#[tokio::test]
+async fn a_quiet_watch_reconnects_without_an_error() {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let progress = "id:7\nevent:progress\ndata:{\"revision\":7}";
+        let delete = "id:8.0\nevent:delete\ndata:{\"key\":\"k\",\"revision\":8}";
+        for message in [progress, delete] {
+            let mut connection = Connection::from(listener.accept().unwrap().0);
+            connection.read_head().unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nkv-revision: 7\r\n\r\n{message}\n\n");
+            connection.send(response.as_bytes()).unwrap();
+            std::thread::sleep(TIMEOUT + Duration::from_millis(100));
+        }
+    });
+    let mut settings = client_without_map(&[url]).settings().clone();
+    settings.timeout = TIMEOUT;
+    let mut watcher = Client::new(settings).watch(WatchOptions::default()).await;
+    assert_eq!(watcher.next().await.unwrap().unwrap().key, "k");
 }

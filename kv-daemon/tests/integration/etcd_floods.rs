@@ -1,5 +1,5 @@
-//! Clients that misuse HTTP/2 and gRPC. The node refuses them, its memory stays bounded, and another
-//! client is served.
+//! Clients that misuse HTTP/2 and gRPC. The node refuses them, its memory stays bounded, and
+//! another client is served.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kv_proto::encoding::Encoding;
 use kv_proto::status::Code;
-use kv_proto::{PutResponse, RangeRequest, WatchRequest};
+use kv_proto::{PutResponse, RangeRequest, RangeResponse, WatchRequest};
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
@@ -30,10 +30,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The frames that begin a call, and send these bytes.
+/// The HTTP/2 frames that start a gRPC call and send `data`, without ending the stream.
 fn call(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
     let path = format!("/etcdserverpb.{method}");
-    // POST, http, the path and the content type, by their numbers in the table of HPACK.
+    // POST, http, the path and the content type, encoded with indexes into the HPACK static table.
     let headers =
         [&[0x83, 0x86, 4, path.len() as u8], path.as_bytes(), b"\x0f\x10\x10application/grpc"];
     [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()
@@ -48,7 +48,7 @@ fn flood(port: u16, frames: &[u8]) -> TcpStream {
     connection
 }
 
-/// The metric for memory exists only on Linux.
+/// Runs only on Linux, because the memory metric exists only there.
 #[cfg(target_os = "linux")]
 #[test]
 fn floods_take_no_more_memory_than_their_connection_may() {
@@ -82,7 +82,8 @@ fn floods_take_no_more_memory_than_their_connection_may() {
             .concat(),
         ),
         ("noise", (0..100_000).map(|_| random.next() as u8).collect()),
-        // These come last, because the memory that they free would hide the growth of the others.
+        // The remaining floods come last: they free much memory, which later floods would reuse
+        // without any visible growth.
         ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
         ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
         ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
@@ -156,7 +157,40 @@ fn a_connection_without_calls_is_closed() {
     let mut watch = grpc.watch(json!({ "key": "YQ==" }));
     let mut idle = flood(node.port(), &[]);
     idle.set_read_timeout(Some(TIMEOUT)).unwrap();
-    idle.read_to_end(&mut Vec::new()).expect("the node closes it");
+    idle.read_to_end(&mut Vec::new()).expect("the node closes the connection");
     grpc.put("a", b"1");
     assert_eq!(grpc.next(&mut watch).events.len(), 1);
+}
+
+/// Regression: requests that were being received used to count against the memory for responses.
+#[test]
+fn half_sent_requests_leave_memory_for_the_responses_to_others() {
+    let node = OneNode::start_with("", |config| {
+        config.http.bodies_bytes_max = 1 << 20;
+        config.http.body_timeout = TIMEOUT;
+    });
+    let (hog, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
+    other.put("a", &vec![7; 500 << 10]);
+    // Each call announces 8 MiB and sends 200 KiB. Together they need more memory than there is.
+    let mut calls = [(); 8].map(|()| hog.open("KV/Range"));
+    for call in &mut calls {
+        call.send_bytes([&[0, 0, 128, 0, 0], &[0; 200 << 10][..]].concat().into(), false);
+    }
+    let answers = calls.iter_mut().map(|call| Box::pin(call.receive::<RangeResponse>()));
+    let (refused, ..) = hog.wait(futures_util::future::select_all(answers));
+    assert_eq!(refused.unwrap_err().code, Code::ResourceExhausted);
+
+    let get = message::<RangeRequest>(json!({ "key": "YQ==" }));
+    assert_eq!(other.call::<RangeResponse>("KV/Range", &get).unwrap().kvs.len(), 1);
+}
+
+/// Regression: a short response used to wait for ever for a client without room for it.
+#[test]
+fn a_call_ends_if_its_client_has_no_room_for_a_short_response() {
+    let node = OneNode::start_with("", |config| config.http.write_timeout = Duration::from_secs(1));
+    let window_of_zero = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    let get = Encoding::Grpc.encode(&message::<RangeRequest>(json!({ "key": "YQ==" })));
+    let _connection = flood(node.port(), &[window_of_zero, call(1, "KV/Range", &get)].concat());
+    let ended = r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"} 1"#;
+    wait_until("the call has ended", || node.get("/metrics").text().contains(ended));
 }

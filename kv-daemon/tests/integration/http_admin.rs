@@ -82,13 +82,16 @@ fn a_single_node_reports_its_cluster_and_refuses_transfers() {
     assert_eq!(transfer("").problem(), "no-voter");
 }
 
-/// The address was changed first, and the answer said that nothing was.
+/// Regression: a refused request used to change the address anyway, while its response said that
+/// nothing had changed.
 #[test]
 fn a_change_of_a_member_that_is_refused_changes_nothing() {
     let node = OneNode::start("");
     let change = br#"{"address":"127.0.0.1:1","voter":false}"#;
     let refused = node.ask("PATCH", "/cluster/nodes/node1", &[], change);
     assert_eq!(refused.problem(), "voter", "{}", refused.text());
+    let members = node.get("/cluster/nodes");
+    assert!(members.text().contains("node1") && !members.text().contains("127.0.0.1:1\""));
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Requests for keys on a single node: status codes, conditions, lists, limits, and which keys are
-//! valid.
+//! Requests for keys, mostly on a single node: status codes, conditions, lists, limits, redirects,
+//! and which keys are valid.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::http::{Request, Response};
 use crate::support::one_node::OneNode;
 
@@ -248,7 +249,8 @@ fn lists_have_pages_and_filters() {
     assert_eq!(node.get("/kv?cursor=!").problem(), "invalid");
 }
 
-/// These writes continue on another thread than those of small values.
+/// `?ttl` and base64 also work for large values, which are handled on a different thread than small
+/// values.
 #[test]
 fn a_large_value_can_expire_or_come_in_base64() {
     let node = OneNode::start("");
@@ -319,6 +321,9 @@ fn the_format_of_the_answer_can_be_chosen() {
         json!({"key": "a", "value": "x", "revision": 2, "create_revision": 2, "version": 1})
     );
     assert!(json.text().starts_with("{\n  \"key\": \"a\",\n"));
+    for (target, status) in [("/kv/b?ttl=1h", 204), ("/kv/b?prev", 200)] {
+        assert_eq!(node.ask("PUT", target, &["prefer: return=minimal"], b"x").status, status);
+    }
     // `curl -d` sends the content type of a form. The value is stored unchanged.
     let form = ["content-type: application/x-www-form-urlencoded"];
     node.ask("PUT", "/kv/form", &form, b"a=1&b=%20");
@@ -348,7 +353,8 @@ fn reads_have_consistency_levels() {
     assert_eq!(node.get("/kv/a?stale&consistent").problem(), "invalid");
 }
 
-/// pitfall 37: a restarted single node applies the writes that it had acknowledged.
+/// Pitfall 37 of `docs/raft.md`: a restarted single node applies the writes that it had
+/// acknowledged.
 #[test]
 fn pitfall_37_what_was_acknowledged_is_there_after_a_restart() {
     let mut node = OneNode::start("");
@@ -401,4 +407,39 @@ fn keys_are_listed_as_folders_and_as_lines() {
     for target in ["/kv?separator=//", "/kv?separator=/&rev=2", "/kv?separator=/&count"] {
         assert_eq!(node.get(target).status, 400, "{target}");
     }
+}
+
+#[test]
+fn a_read_tells_caches_that_it_depends_on_accept() {
+    let node = OneNode::start("");
+    node.put("/kv/a", b"1");
+    for header in ["Accept: */*", "Accept: application/json", "If-None-Match: *"] {
+        assert_eq!(node.ask("GET", "/kv/a", &[header], b"").header("vary"), "Accept", "{header}");
+    }
+}
+
+#[test]
+fn a_stale_read_of_a_missing_key_says_that_the_node_may_be_behind() {
+    let node = OneNode::start("");
+    assert!(node.get("/kv/a?stale").text().contains("may be behind"));
+    assert!(node.get("/kv/a").text().contains("Write it first"));
+}
+
+#[test]
+fn a_follower_redirects_a_write_only_on_request() {
+    let mut cluster = Cluster::start(3, &["--election-timeout", "2s"]);
+    let leader = cluster.wait_leader();
+    let (follower, port) = (cluster.others(leader)[0], cluster.ports()[leader]);
+    assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);
+    for request in [
+        Request::put("/kv/a%20b?redirect&ttl=1h", b"2"),
+        Request::put("/kv/a%20b", b"2").with(&["Prefer: return=minimal, redirect"]),
+        Request::new("DELETE", "/api/v1/kv/a%20b?redirect"),
+    ] {
+        let response = cluster.call(follower, &request);
+        let location = format!("http://127.0.0.1:{port}{}", request.target);
+        assert_eq!((response.status, response.header("location")), (307, location.as_str()));
+    }
+    assert_eq!(cluster.get(leader, "/kv/a%20b"), b"1");
+    assert_eq!(cluster.call(leader, &Request::put("/kv/a%20b?redirect", b"2")).status, 200);
 }

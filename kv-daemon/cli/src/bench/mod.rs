@@ -1,8 +1,9 @@
 //! `kv bench`: measures how fast the servers answer.
 //!
-//! `workload` has the clients, `schedule` decides when their requests start (closed or open loop),
-//! `connection` sends the requests, and `results` collects latencies and errors. The program also
-//! measures its own processor time, because on the same machine it competes with the servers.
+//! `workload` runs the clients, `schedule` decides when their requests start (back to back, or at a
+//! fixed rate), `connection` sends the requests, and `results` collects latencies and errors. The
+//! program also measures its own processor time, because on the same machine it competes with the
+//! servers.
 
 mod connection;
 mod results;
@@ -28,7 +29,8 @@ use crate::exit::{CliError, NO_SERVER};
 use crate::output::{self, Table, counted};
 use crate::session::Session;
 
-/// At least this many clients write the keys before the measurement, so that it starts soon.
+/// At least this many clients write the keys before the measurement, so that the measurement starts
+/// soon.
 const FILL_CLIENTS: usize = 64;
 
 /// The keys of `kv bench` begin with this.
@@ -44,7 +46,11 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
         let workload = workload_of(session, &args, &targets, Schedule::count(args.keys), 0.0);
         let filled = run(session, workload, FILL_CLIENTS.max(clients)).await?;
         require_success(&filled.results)?;
-        session.note(format!("wrote {} keys in {}", args.keys, short_duration(filled.took)));
+        let (written, took) = (filled.results.writes.count(), short_duration(filled.took));
+        session.note(match filled.results.failures() {
+            0 => format!("wrote {written} keys in {took}"),
+            failed => format!("wrote {written} keys in {took}; {failed} writes failed"),
+        });
     }
     let length = Duration::from_secs_f64(args.seconds);
     let schedule = match args.rate {
@@ -55,9 +61,10 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let before = server_time(session).await;
     let measured = run(session, workload, clients).await?;
     require_success(&measured.results)?;
-    let (count, seconds) = server_time(session).await;
-    let (count, seconds) = (count - before.0, seconds - before.1);
-    if 0.0 < count {
+    if let (Some(before), Some(after)) = (before, server_time(session).await)
+        && before.0 < after.0
+    {
+        let (count, seconds) = (after.0 - before.0, after.1 - before.1);
         let mean = short_duration(Duration::from_secs_f64((seconds / count).max(0.0)));
         session.note(format!(
             "the servers needed {mean} for a request on average, without the network"
@@ -117,19 +124,20 @@ impl Run {
     }
 }
 
-/// How many requests for single keys the given servers have answered so far, and how many seconds
-/// that took them.
-async fn server_time(session: &Session) -> (f64, f64) {
-    const FAMILY: &str = "kv_http_request_duration_seconds_";
+/// Reads `/metrics` from the configured servers. Returns how many `/kv/{key}` requests they have
+/// answered so far, and the total time they spent on those requests, in seconds. Returns `None`
+/// if a server does not send its metrics, because sums over different servers cannot be compared.
+async fn server_time(session: &Session) -> Option<(f64, f64)> {
+    const METRIC: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
     let metrics =
         join_all(servers.iter().map(|it| session.client.request_from(it, Call::get("/metrics"))));
-    let texts = metrics.await.into_iter().flatten().map(|reply| reply.body);
     let (mut count, mut seconds) = (0.0, 0.0);
-    for text in texts {
+    for reply in metrics.await {
+        let text = reply.ok().filter(|reply| reply.status.is_success())?.body;
         for line in String::from_utf8_lossy(&text).lines() {
             let value = line.rsplit_once(' ').and_then(|(_, value)| value.parse::<f64>().ok());
-            let Some(kind) = line.strip_prefix(FAMILY).filter(|it| it.contains("\"/kv/{key}\""))
+            let Some(kind) = line.strip_prefix(METRIC).filter(|it| it.contains("\"/kv/{key}\""))
             else {
                 continue;
             };
@@ -140,10 +148,11 @@ async fn server_time(session: &Session) -> (f64, f64) {
             }
         }
     }
-    (count, seconds)
+    Some((count, seconds))
 }
 
-/// The servers to ask: those of the owner of each key, if there is a shard map.
+/// The servers to send requests to: the clusters in the shard map if there is one, otherwise the
+/// configured servers.
 async fn targets(session: &Session) -> Result<Targets, CliError> {
     match session.client.shard_map().await? {
         Some(map) => Targets::sharded(map).map_err(CliError::other),
@@ -325,7 +334,7 @@ fn print_json(args: &BenchArgs, measured: &Run) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A duration with three digits and a unit.
+/// Formats a duration with up to three significant digits and a unit, such as `1.24 ms`.
 fn short_duration(duration: Duration) -> String {
     let micros = duration.as_secs_f64() * 1e6;
     let (number, unit) = match micros {

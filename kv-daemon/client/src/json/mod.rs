@@ -1,7 +1,8 @@
 //! The JSON that servers and clients exchange: keys with their records, pages of a list, and
 //! transactions. Server and client use the same code, so that each format is defined once.
 //!
-//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
+//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`. Values can
+//! also be written in base64 throughout: see [`ValueEncoding`].
 
 pub mod lease;
 pub mod members;
@@ -18,16 +19,27 @@ use kv_service::request::{Event, KEY_BYTES_MAX, ListShape, Listed, Record};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::{Map, Value};
 
+/// How the values of keys are written in JSON. It does not affect the keys themselves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValueEncoding {
+    /// `value` is text. A value that is not UTF-8 is written as base64 in `value_b64` instead.
+    Text,
+    /// `value` is always base64. The paths below `/api/v1` use this form.
+    Base64,
+}
+
 /// A record as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `lease` if it
 /// has one.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemJson<'a> {
-    /// Its key; `None` if the reader knows it.
+    /// The record's key; `None` omits it, for a receiver that already knows the key.
     pub key: Option<&'a [u8]>,
     /// The record.
     pub record: &'a Record,
     /// Whether the value is included.
     pub with_value: bool,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
 /// A page of a list as JSON: `items`, `next`, `count`, `revision`, `cluster`.
@@ -35,18 +47,22 @@ pub struct ItemJson<'a> {
 pub struct PageJson<'a> {
     /// The page.
     pub listed: &'a Listed,
-    /// The cluster whose keys these are, if others have keys too.
+    /// The cluster that these keys come from. Set only if other clusters hold keys too.
     pub cluster: Option<&'a MemberId>,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
-/// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, and `previous`. A
-/// delete has only `key`, `revision` and `previous`.
+/// A change as JSON: `key`, `value`, `revision`, `create_revision`, `version`, `lease` and
+/// `previous`. A delete has only `key`, `revision` and `previous`.
 #[derive(Clone, Copy, Debug)]
 pub struct EventJson<'a> {
     /// The change.
     pub event: &'a Event,
     /// Whether the record before the change is included.
     pub with_previous: bool,
+    /// How values are written.
+    pub encoding: ValueEncoding,
 }
 
 impl Serialize for EventJson<'_> {
@@ -55,7 +71,7 @@ impl Serialize for EventJson<'_> {
         let mut map = serializer.serialize_map(None)?;
         bytes_entry(&mut map, "key", "key_b64", key)?;
         if let Some(record) = record {
-            bytes_entry(&mut map, "value", "value_b64", &record.value)?;
+            value_entry(&mut map, &record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &id.revision)?;
         if let Some(record) = record {
@@ -66,7 +82,8 @@ impl Serialize for EventJson<'_> {
             }
         }
         if self.with_previous {
-            let item = |record| ItemJson { key: None, record, with_value: true };
+            let encoding = self.encoding;
+            let item = |record| ItemJson { key: None, record, with_value: true, encoding };
             map.serialize_entry("previous", &previous.as_ref().map(item))?;
         }
         map.end()
@@ -80,7 +97,7 @@ impl Serialize for ItemJson<'_> {
             bytes_entry(&mut map, "key", "key_b64", key)?;
         }
         if self.with_value {
-            bytes_entry(&mut map, "value", "value_b64", &self.record.value)?;
+            value_entry(&mut map, &self.record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &self.record.mod_revision)?;
         map.serialize_entry("create_revision", &self.record.create_revision)?;
@@ -92,7 +109,19 @@ impl Serialize for ItemJson<'_> {
     }
 }
 
-/// Bytes as text, or as base64 under the second name when they are not UTF-8.
+/// Serializes the value of a key.
+fn value_entry<M: SerializeMap>(
+    map: &mut M,
+    value: &[u8],
+    encoding: ValueEncoding,
+) -> Result<(), M::Error> {
+    match encoding {
+        ValueEncoding::Text => bytes_entry(map, "value", "value_b64", value),
+        ValueEncoding::Base64 => map.serialize_entry("value", &STANDARD.encode(value)),
+    }
+}
+
+/// Serializes bytes as text under `name`, or as base64 under `name_b64` if they are not UTF-8.
 fn bytes_entry<M: SerializeMap>(
     map: &mut M,
     name: &str,
@@ -115,6 +144,7 @@ impl<'a> Serialize for PageJson<'a> {
                 key: Some(key),
                 record,
                 with_value,
+                encoding: self.encoding,
             };
             map.serialize_entry("items", &items.iter().map(item).collect::<Vec<_>>())?;
             map.serialize_entry("next", &next.as_deref().map(encode_cursor))?;
@@ -128,7 +158,7 @@ impl<'a> Serialize for PageJson<'a> {
     }
 }
 
-/// Adds a field: as text, or as base64 with another name when the bytes are not UTF-8.
+/// Adds a field: as text, or as base64 under `{name}_b64` when the bytes are not UTF-8.
 pub fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => fields.insert(name.to_owned(), text.into()),
@@ -136,12 +166,12 @@ pub fn insert_bytes(fields: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// The `next` of a page that ends with this key.
+/// The cursor (the `next` field) of a page that ends with this key.
 pub fn encode_cursor(last: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(last)
 }
 
-/// The key that the `next` of a page stands for; `None` if it is not valid.
+/// The key that a page's cursor (its `next` field) encodes; `None` if the cursor is invalid.
 pub fn decode_cursor(cursor: &[u8]) -> Option<Bytes> {
     let key = URL_SAFE_NO_PAD.decode(cursor).ok()?;
     (1..=KEY_BYTES_MAX).contains(&key.len()).then(|| key.into())
@@ -161,8 +191,8 @@ pub(crate) struct ReceivedItem {
     lease: u64,
 }
 
-/// Reads the key and the value of an [`ItemJson`]; other fields do not matter. The error says what
-/// is wrong.
+/// Reads the key and the value of an [`ItemJson`]; other fields are ignored. The error says what is
+/// wrong.
 pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
     #[derive(Deserialize)]
     struct Received<'a> {
@@ -198,7 +228,10 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     }
     let id = id.parse().ok()?;
     let Received { previous } = serde_json::from_str(json).ok()?;
-    let previous = previous.map(ReceivedItem::into_record);
+    let previous = match previous {
+        Some(item) => Some(item.into_record()?),
+        None => None,
+    };
     if kind == "put" {
         let (key, record) = serde_json::from_str::<ReceivedItem>(json).ok()?.decode()?;
         return Some(Event { id, key, record: Some(record), previous });
@@ -216,30 +249,31 @@ pub(crate) struct ReceivedPage {
     pub next: Option<String>,
     pub count: u64,
     pub revision: u64,
-    /// The cluster whose keys these are, if others have keys too.
+    /// The cluster that these keys come from. Set only if other clusters hold keys too.
     pub cluster: Option<String>,
 }
 
 impl ReceivedItem {
-    /// The key and the record. The value is empty if there is none; `None` if there is no key.
+    /// The key and the record, or `None` if the key is missing or a field is not valid base64.
     pub fn decode(self) -> Option<(Bytes, Record)> {
         let key = decode_bytes(self.key.as_deref(), self.key_b64.as_deref());
-        Some((key?, self.into_record()))
+        Some((key?, self.into_record()?))
     }
 
-    pub fn into_record(self) -> Record {
-        let value = decode_bytes(self.value.as_deref(), self.value_b64.as_deref());
-        Record {
-            value: value.unwrap_or_default(),
+    /// The record, or `None` if the value is not valid base64. A missing value becomes empty.
+    pub fn into_record(self) -> Option<Record> {
+        let base64 = self.value_b64.as_deref().unwrap_or_default();
+        Some(Record {
+            value: decode_bytes(self.value.as_deref(), Some(base64))?,
             create_revision: self.create_revision,
             mod_revision: self.revision,
             version: self.version,
             lease: self.lease,
-        }
+        })
     }
 }
 
-/// The bytes of a field that is there as text or as base64.
+/// The bytes of a field that is given as text or as base64.
 fn decode_bytes(text: Option<&str>, base64: Option<&str>) -> Option<Bytes> {
     match text {
         Some(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
@@ -272,14 +306,16 @@ mod tests {
                     record: record.map(|it| Record { mod_revision: 9, ..it.clone() }),
                     ..event
                 };
-                let json = EventJson { event: &event, with_previous: true };
+                let json =
+                    EventJson { event: &event, with_previous: true, encoding: ValueEncoding::Text };
                 let json = serde_json::to_string(&json).unwrap();
                 assert_eq!(parse_event("9.2", kind, &json), Some(event), "{json}");
             }
         }
     }
 
-    /// Some programs escape each slash, and base64 has slashes too.
+    /// Checks that `\/` is accepted in base64 fields, because some JSON encoders escape every
+    /// slash.
     #[test]
     fn an_item_may_have_escapes_in_base64() {
         let item = parse_item(r#"{"key":"a\/b","value_b64":"\/w=="}"#);
@@ -295,7 +331,8 @@ mod tests {
         let json = |shape| {
             let (items, next) = (items.clone(), Some("z".into()));
             let listed = Listed { shape, items, count: 2, next, revision: 9 };
-            serde_json::to_string(&PageJson { listed: &listed, cluster: None }).unwrap()
+            let page = PageJson { listed: &listed, cluster: None, encoding: ValueEncoding::Text };
+            serde_json::to_string(&page).unwrap()
         };
         let text = json(ListShape::Items);
         assert_eq!(
@@ -313,5 +350,7 @@ mod tests {
         assert_eq!(decode_cursor(page.next.unwrap().as_bytes()).unwrap(), "z");
         let without_key = r#"{"revision":7,"create_revision":1,"version":3}"#;
         assert!(serde_json::from_str::<ReceivedItem>(without_key).unwrap().decode().is_none());
+        let bad_value = without_key.replacen('{', r#"{"key":"a","value_b64":"?","#, 1);
+        assert!(serde_json::from_str::<ReceivedItem>(&bad_value).unwrap().decode().is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! Calls over gRPC: each is a stream of HTTP/2 with messages in frames, and a status in its trailers.
+//! Serves etcd's API over gRPC. Each call is an HTTP/2 stream with length-prefixed messages, and a
+//! status in its trailers.
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
@@ -9,34 +10,48 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
+use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::call::{Call, FREE_RESPONSE_BYTES_MAX, Transport};
+use super::call::{Call, Transport};
 use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyFault, time_allowed};
 use crate::connection::http2::ConnectionHandler;
+use crate::connection::workers::spawn_on;
 use crate::front::shared::Shared;
 use kv_client::grpc::{GRPC, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
 
-/// About the memory of a call besides its requests: its task, its stream, and a short response.
+/// The approximate memory of a call, not counting its requests: its task, its stream, and a short
+/// response.
 const CALL_BYTES: usize = 8 << 10;
 
 pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
     Arc::new(move |caller| {
         let connection = Arc::new(Connection::new(Arc::clone(&shared), caller));
-        Box::new(move |request, respond| serve(Arc::clone(&connection), request, respond).boxed())
+        Box::new(move |request, respond| {
+            let method = Method::of_grpc(request.uri().path());
+            let is_stream = method.as_ref().is_ok_and(|it| it.is_stream);
+            let call = serve(Arc::clone(&connection), method, request, respond);
+            if !is_stream {
+                return call.boxed();
+            }
+            // A stream can stay busy for a long time. In a task of its own, it does not use up the
+            // turns that tokio gives to the task of the connection.
+            async move { spawn_on(&Handle::current(), call).await }.boxed()
+        })
     })
 }
 
 async fn serve(
     connection: Arc<Connection>,
+    method: Result<&'static Method, Status>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) {
@@ -52,10 +67,10 @@ async fn serve(
     }
     let mut responses = Responses { respond, body: None };
     let served = async {
-        let method = Method::of_grpc(head.uri.path())?;
+        let method = method?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
-        let memory = context.reserve(CALL_BYTES)?;
+        let _call_memory = context.reserve(CALL_BYTES)?;
         // Some clients send their first request only after the headers of the response.
         if method.is_stream {
             context.check()?;
@@ -66,7 +81,7 @@ async fn serve(
             requests,
             buffer: BytesMut::new(),
             begun: None,
-            memory,
+            request_memory: connection.request_memory(method),
             responses: &mut responses,
         };
         Call { context: Arc::clone(&context), transport: &mut stream }.serve().await
@@ -78,21 +93,24 @@ async fn serve(
 struct GrpcStream<'a> {
     context: &'a Context,
     requests: RecvStream,
-    /// What has arrived of the next requests.
+    /// Received bytes that have not been taken as requests yet.
     buffer: BytesMut,
-    /// Since when the call waits for the rest of the next request.
+    /// When the call began to wait for the rest of the next request.
     begun: Option<Instant>,
-    memory: Reservation,
+    /// Covers `buffer`, or the request that was last taken from it.
+    request_memory: Reservation,
     responses: &'a mut Responses,
 }
 
 impl GrpcStream<'_> {
-    /// Adds the next piece to the buffer. Returns false if there are no more.
+    /// Appends the next chunk of data to the buffer. Returns false at the end of the stream.
     async fn fill(&mut self) -> Result<bool, Status> {
         let piece = match self.requests.data().now_or_never() {
             Some(piece) => piece,
             // A stream may pause between two requests for any time.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
+                // Releasing memory cannot fail.
+                let _ = self.request_memory.resize(0);
                 self.requests.data().await
             }
             None => {
@@ -106,7 +124,7 @@ impl GrpcStream<'_> {
             }
         };
         let Some(piece) = piece.transpose().map_err(|_| canceled())? else { return Ok(false) };
-        if !self.memory.resize(CALL_BYTES + self.buffer.len() + piece.len()) {
+        if !self.request_memory.resize(self.buffer.len() + piece.len()) {
             return Err(self.context.no_memory());
         }
         self.buffer.extend_from_slice(&piece);
@@ -123,7 +141,8 @@ impl Transport for GrpcStream<'_> {
                 if let Some(request) = take_frame(&mut self.buffer, bytes_max)? {
                     self.begun = None;
                     if self.buffer.is_empty() {
-                        // Otherwise it would keep the memory of its longest request.
+                        // Free the buffer, which would otherwise stay as large as the longest
+                        // request.
                         self.buffer = BytesMut::new();
                     }
                     return Ok(Some(request));
@@ -140,13 +159,12 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
-        // The only response of a call, if it is short, can wait for the client inside h2.
-        if !self.context.method.is_stream && response.len() <= FREE_RESPONSE_BYTES_MAX {
-            let sent = self
-                .responses
-                .body()
-                .and_then(|it| it.send_data(response, false).map_err(|_| canceled()));
-            return Box::pin(ready(sent));
+        // The common case needs no future of its own: a response for which the client has room.
+        if let Ok(body) = self.responses.body() {
+            body.reserve_capacity(response.len());
+            if response.len() <= body.capacity() {
+                return Box::pin(ready(body.send_data(response, false).map_err(|_| canceled())));
+            }
         }
         self.responses.send(response, self.context.shared.limits.write_timeout).boxed()
     }
@@ -176,7 +194,7 @@ impl Responses {
         Ok(self.body.insert(body))
     }
 
-    /// Sends as much at a time as the client has room for.
+    /// Sends `rest` in chunks, as fast as the client's flow-control window allows.
     async fn send(&mut self, mut rest: Bytes, pause_max: Duration) -> Result<(), Status> {
         let body = self.body()?;
         while !rest.is_empty() {

@@ -1,5 +1,5 @@
-//! Handlers of `/kv/{key}`: they convert an HTTP request to a [`Request`] of `kv-service`, and its
-//! answer to a response.
+//! Handlers of `/kv/{key}`: they convert an HTTP request to a [`Request`] of `kv-service`, and the
+//! `Answer` to an HTTP response.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -8,17 +8,18 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, json};
-use warp::http::header::{ACCEPT, ETAG, HeaderName, X_CONTENT_TYPE_OPTIONS};
+use warp::http::header::{ACCEPT, ETAG, HeaderName, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::front::access::Role;
+use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param, internal};
 use crate::front::http::watch;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
-use kv_client::json::{ItemJson, insert_bytes};
+use kv_client::json::{ItemJson, ValueEncoding, insert_bytes};
 use kv_service::params::BadParam;
 use kv_service::request::{
     Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS,
@@ -27,8 +28,8 @@ use kv_service::request::{
 use kv_service::store::command::{Command, Operation};
 use kv_service::units::parse_duration;
 
-/// Larger values are not written on the thread of their connection: copying 64 MiB takes a tenth of
-/// a second or more.
+/// Values above this size are written on a background thread, not on the connection's thread:
+/// copying 64 MiB takes a tenth of a second or more.
 pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFER: HeaderName = HeaderName::from_static("prefer");
@@ -37,7 +38,7 @@ static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
-/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON.
+/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or asks below `/api/v1`.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let level = read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
@@ -67,16 +68,17 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if if_match.is_some_and(|wanted| !condition::matches(&wanted, current)) {
         return Err(Problem::condition_failed(current, revision));
     }
-    let Some(record) = record else { return Err(Problem::no_key(revision)) };
+    let Some(record) = record else { return Err(Problem::no_key(revision, level)) };
     let is_unchanged = if_none_match.is_some_and(|wanted| condition::matches(&wanted, current));
     let etag = condition::etag(record.mod_revision);
     let (created, version, lease) = (record.create_revision, record.version, record.lease);
+    let encoding = context.encoding;
     let mut response = if is_unchanged {
         reply::empty(StatusCode::NOT_MODIFIED)
-    } else if accepts(context.headers, "application/json") {
+    } else if encoding == ValueEncoding::Base64 || accepts(context.headers, "application/json") {
         reply::json(
             StatusCode::OK,
-            &ItemJson { key: Some(&key), record: &record, with_value: true },
+            &ItemJson { key: Some(&key), record: &record, with_value: true, encoding },
             context.pretty,
         )
     } else {
@@ -85,6 +87,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let headers = response.headers_mut();
     // A browser must never treat a stored value as a page or a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // A cache must not answer a request for JSON with the raw value, or the other way round.
+    headers.insert(VARY, HeaderValue::from_static("Accept"));
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(created));
     headers.insert(&VERSION, HeaderValue::from(version));
@@ -99,8 +103,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(response)
 }
 
-/// Asks the node on a thread that serves no connections, for requests that take long: reads of an
-/// old revision, which undo all changes since then, and writes of large values.
+/// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: reads of
+/// an old revision, which undo all changes since then, and writes of large values.
 pub fn ask_in_background(
     context: &RequestContext<'_>,
     request: Request,
@@ -110,7 +114,8 @@ pub fn ask_in_background(
     context.api.shared.in_background(async move { node.ask(request, deadline, origin).await })
 }
 
-/// `PUT /kv/{key}`: the body is the value, whatever its content type.
+/// `PUT /kv/{key}`: the body is the value, whatever its content type. Below `/api/v1`, the body is
+/// JSON that contains the value.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let key = context.key()?;
     context.allow_key(&key, Role::Write)?;
@@ -118,7 +123,10 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let expiry = expiry(&mut context)?;
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
-    let body = context.body(context.node.value_bytes_max).await?;
+    let body = match context.encoding {
+        ValueEncoding::Text => context.body(context.node.value_bytes_max).await?,
+        ValueEncoding::Base64 => Box::pin(api_v1::read_value(&mut context, &key)).await?,
+    };
 
     let request = Request::Put { key: key.clone(), value: body.bytes.clone(), condition };
     if with_previous || expiry != Expiry::Never {
@@ -131,11 +139,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     };
     match answer {
         Answer::Put { revision, created, version } => {
-            let mut response = if !context.has_only_common_headers && wants_minimal(context.headers)
-            {
-                let mut response = reply::empty(StatusCode::NO_CONTENT);
-                let applied = HeaderValue::from_static("return=minimal");
-                response.headers_mut().insert(&PREFERENCE_APPLIED, applied);
+            let mut response = if let Some(response) = minimal_response(&context) {
                 response
             } else {
                 let status = if created { StatusCode::CREATED } else { StatusCode::OK };
@@ -165,9 +169,8 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused
     }
     match context.node.ask(request, context.deadline, context.origin()?).await? {
         Answer::Deleted { deleted, revision } => {
-            let mut response = if !context.has_only_common_headers && wants_minimal(context.headers)
-            {
-                reply::empty(StatusCode::NO_CONTENT)
+            let mut response = if let Some(response) = minimal_response(&context) {
+                response
             } else {
                 let body = json!({ "deleted": deleted, "revision": revision });
                 reply::json(StatusCode::OK, &body, context.pretty)
@@ -201,8 +204,8 @@ pub fn parse_ttl(text: &str) -> Result<u64, Refused> {
     ttl_ms.ok_or_else(|| bad_param("a time to live is 1 second to 10 years".to_owned()))
 }
 
-/// A put or delete with `?prev`, `?ttl` or `?lease`: a transaction that also reads the key first, or
-/// sets its expiry afterwards.
+/// Runs a put or delete with `?prev`, `?ttl` or `?lease` as a transaction, which reads the key
+/// before the write (`?prev`) or sets the key's expiry after the write (`?ttl`, `?lease`).
 async fn write_by_transaction(
     context: RequestContext<'_>,
     request: Request,
@@ -235,8 +238,9 @@ async fn write_by_transaction(
             let current = record.map(|record| record.mod_revision);
             return Err(Problem::condition_failed(current, revision));
         }
-        let previous = record.as_ref();
-        let previous = previous.map(|record| ItemJson { key: None, record, with_value: true });
+        let (previous, encoding) = (record.as_ref(), context.encoding);
+        let previous =
+            previous.map(|record| ItemJson { key: None, record, with_value: true, encoding });
         body.insert("previous".to_owned(), json!(previous));
     }
     let is_new = match results.next() {
@@ -254,7 +258,9 @@ async fn write_by_transaction(
     };
     body.insert("revision".to_owned(), json!(revision));
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = reply::json(status, &body, context.pretty);
+    // A client that asks for the previous record needs the body, whatever it prefers.
+    let minimal = minimal_response(&context).filter(|_| !with_previous);
+    let mut response = minimal.unwrap_or_else(|| reply::json(status, &body, context.pretty));
     if matches!(request, Request::Put { .. }) {
         response.headers_mut().insert(ETAG, condition::etag(revision));
     }
@@ -271,7 +277,7 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
     let stale = match (named.as_deref(), stale, consistent) {
         (None, false, _) => false,
         (None, true, false) => true,
-        // A linearizable read is at least as good as a lease read.
+        // Weaker levels such as `lease` are served as linearizable reads, which satisfy them too.
         (Some("linearizable" | "strong" | "l" | "lease" | "weak" | "default"), false, _) => false,
         (Some("stale" | "none" | "s"), _, false) => true,
         (Some(other), false, false) => {
@@ -316,15 +322,24 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
     }
 }
 
-/// Whether there is `Prefer: return=minimal` (RFC 7240). Other preferences are ignored, as the RFC
-/// says.
-fn wants_minimal(headers: &HeaderMap) -> bool {
-    let is_minimal =
-        |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case("return=minimal"));
-    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(is_minimal))
+/// The response without a body to a successful write, if the client prefers that.
+fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
+    if context.has_only_common_headers || !prefers(context.headers, "return=minimal") {
+        return None;
+    }
+    let mut response = reply::empty(StatusCode::NO_CONTENT);
+    response.headers_mut().insert(&PREFERENCE_APPLIED, HeaderValue::from_static("return=minimal"));
+    Some(response)
 }
 
-/// Whether the client accepts this type by name.
+/// Whether the header `Prefer` (RFC 7240) lists the preference `wanted`. Unknown preferences are
+/// ignored, as the RFC says.
+pub fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
+    let has_it = |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(wanted));
+    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(has_it))
+}
+
+/// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
 pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
     headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).any(|value| {
         value.split(',').any(|one| one.split(';').next().is_some_and(|kind| kind.trim() == wanted))
@@ -332,8 +347,7 @@ pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
 }
 
 /// The body of the answer to a PUT: `{"key","revision","version","created"}`. It is the most
-/// frequent body by far and is written by hand, which takes a fifth of the time that a serializer
-/// does.
+/// frequent body by far and is formatted by hand, which is five times faster than using serde.
 fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool) -> Vec<u8> {
     // Printable ASCII, without the two characters that have to be escaped.
     let is_plain = key.iter().fold(true, |all, byte| {
@@ -409,9 +423,9 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("prefer", "respond-async, return=minimal".parse().unwrap());
         headers.insert(ACCEPT, "text/html, application/json;q=0.9".parse().unwrap());
-        assert!(wants_minimal(&headers) && accepts(&headers, "application/json"));
+        assert!(prefers(&headers, "return=minimal") && accepts(&headers, "application/json"));
         headers.insert("prefer", "return=representation".parse().unwrap());
         headers.insert(ACCEPT, "*/*".parse().unwrap());
-        assert!(!wants_minimal(&headers) && !accepts(&headers, "application/json"));
+        assert!(!prefers(&headers, "return=minimal") && !accepts(&headers, "application/json"));
     }
 }

@@ -1,7 +1,8 @@
-//! One watch of a stream: reads its events from the history, and sends them.
+//! One watch on an etcd `Watch` stream: reads events from the store's history and sends them.
 //!
-//! A client of etcd continues after the revision of its last event. So the events of one revision are
-//! never split between responses, except into fragments that the client has asked for.
+//! After a reconnect, an etcd client resumes after the revision of its last event. So the events of
+//! one revision are never split between responses, except into fragments that the client has asked
+//! for.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,31 +29,37 @@ use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::Watch;
 
-/// The size of a response with several revisions, and of a fragment with several events. Most clients
-/// refuse messages of more than 4 MiB.
+/// The size limit for a response with several revisions, or a fragment with several events. Most
+/// clients refuse messages of more than 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// About the memory of a watch besides its keys.
+/// The approximate memory use of a watch, not counting its keys.
 const WATCH_BYTES: usize = 1 << 10;
-/// About the memory of an event besides its keys and values.
+/// The approximate memory use of an event, not counting its keys and values.
 const EVENT_BYTES: usize = 512;
 
 pub struct Watcher {
     pub id: i64,
-    /// The first revision that it wants.
+    /// The first revision that the client asked for.
     pub start: u64,
     pub wants_progress: bool,
     pub last_response: Instant,
-    wants_puts: bool,
-    wants_deletes: bool,
-    wants_previous: bool,
+    wanted: WantedEvents,
     wants_fragments: bool,
     watch: Watch,
     open: Arc<OpenWatch>,
-    /// How many bytes its next events need, and since when there are not enough.
+    /// Set while memory is short: the bytes that the next events need, and when the wait began.
     waits_for_memory: Option<(usize, Instant)>,
     /// Ends the stream that [`Watcher::open`] has returned.
     stop_waking: AbortHandle,
     _memory: Reservation,
+}
+
+/// The events that the client has asked for, and whether they include the previous record.
+#[derive(Clone, Copy)]
+struct WantedEvents {
+    puts: bool,
+    deletes: bool,
+    with_previous: bool,
 }
 
 pub enum Position {
@@ -63,16 +70,16 @@ pub enum Position {
 }
 
 impl Watcher {
-    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields its id whenever
-    /// it may have events.
+    /// Begins a watch on a store that is at `revision`. Also returns a stream that yields `id`
+    /// whenever the watch may have new events.
     pub fn open(
         context: &Context,
         id: i64,
         request: WatchCreateRequest,
         revision: u64,
     ) -> Result<(Watcher, BoxStream<'static, i64>), Status> {
-        // Copies, so that the watch does not keep the buffer of the request. An empty key means the
-        // lowest key.
+        // Copy the keys, so that the watch does not keep the request's buffer alive. An empty key
+        // means the lowest key.
         let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
         let range = convert::range(&key, &Bytes::copy_from_slice(&request.range_end))?;
         if !range.ends_after(&range.start) {
@@ -102,9 +109,11 @@ impl Watcher {
             start,
             wants_progress: request.progress_notify,
             last_response: Instant::now(),
-            wants_puts: request.filters().all(|it| it != FilterType::Noput),
-            wants_deletes: request.filters().all(|it| it != FilterType::Nodelete),
-            wants_previous: request.prev_kv,
+            wanted: WantedEvents {
+                puts: request.filters().all(|it| it != FilterType::Noput),
+                deletes: request.filters().all(|it| it != FilterType::Nodelete),
+                with_previous: request.prev_kv,
+            },
             wants_fragments: request.fragment,
             watch: Watch::from(range, EventId { revision: start, number: 0 }),
             open,
@@ -115,7 +124,8 @@ impl Watcher {
         Ok((watcher, woken.boxed()))
     }
 
-    /// Sends the next events, but none after the revision `last`. If there are more, the watch is woken.
+    /// Sends the next events, but none after the revision `last`. If more events remain, the stream
+    /// returned by `open` yields again.
     pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Position, Status> {
         if self.open.has_ended() {
             return Err(Status::NO_LEADER);
@@ -132,7 +142,7 @@ impl Watcher {
                 Err(_) => Ok(self.rewind(self.watch.next().revision)),
             };
         }
-        let events = match self.read(&call.context.serving()?.store, last) {
+        let events = match self.read(&call.context, &call.context.serving()?.store, last).await {
             Ok(events) => events,
             Err(Compacted { oldest }) => {
                 let compact_revision = oldest as i64;
@@ -149,12 +159,12 @@ impl Watcher {
             let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
             return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
-        // Everything is reserved at once. Otherwise watches could wait for each other's memory for ever.
+        // Reserve all the memory at once. Watches that reserved it in parts could deadlock.
         let bytes =
             if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
         self.waits_for_memory = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
         if self.waits_for_memory.is_some() {
-            // It keeps no events meanwhile, but reads them again.
+            // Drop the events while waiting for memory, and read them again later.
             return Ok(self.rewind(first.id.revision));
         }
         let (header, watch_id) = (call.context.header_at(next - 1), self.id);
@@ -173,15 +183,34 @@ impl Watcher {
     }
 
     /// Reads the events for one response. They are whole revisions, up to `last`.
-    fn read(&mut self, store: &SharedStore, last: u64) -> Result<Vec<Event>, Compacted> {
+    async fn read(
+        &mut self,
+        context: &Context,
+        store: &SharedStore,
+        last: u64,
+    ) -> Result<Vec<Event>, Compacted> {
         let mut events = self.open.read(&mut self.watch, store)?;
-        // The read may have stopped inside a revision. If that is the first with events, read its rest.
-        while events.first().is_some_and(|first| first.id.revision == self.watch.next().revision) {
-            events.extend(self.open.read(&mut self.watch, store)?);
-        }
-        events.retain(|it| if it.record.is_some() { self.wants_puts } else { self.wants_deletes });
-        if !self.wants_previous {
-            events.iter_mut().for_each(|event| event.previous = None);
+        let (revision, wanted) = (self.watch.next().revision, self.wanted);
+        if events.first().is_some_and(|first| first.id.revision == revision) {
+            // The read has stopped inside the revision of its first event. A revision can have
+            // 100,000 events, so it is read in the background. It is read from its beginning, so
+            // that no events are kept while this call waits for its turn.
+            drop(events);
+            self.rewind(revision);
+            let (open, store, mut watch) =
+                (Arc::clone(&self.open), store.clone(), self.watch.clone());
+            let read_revision = async move {
+                let mut events = Vec::new();
+                while watch.next().revision == revision {
+                    let mut more = open.read(&mut watch, &store)?;
+                    wanted.filter(&mut more);
+                    events.append(&mut more);
+                }
+                Ok((events, watch))
+            };
+            (events, self.watch) = context.in_background(read_revision).await?;
+        } else {
+            wanted.filter(&mut events);
         }
         let last = last.min(self.watch.next().revision - 1);
         let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
@@ -199,13 +228,23 @@ impl Watcher {
     }
 }
 
+impl WantedEvents {
+    fn filter(self, events: &mut Vec<Event>) {
+        events.retain(|it| if it.record.is_some() { self.puts } else { self.deletes });
+        if !self.with_previous {
+            events.iter_mut().for_each(|event| event.previous = None);
+        }
+    }
+}
+
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.stop_waking.abort();
     }
 }
 
-/// The number of events in as many of these groups as fit into one response. The first always fits.
+/// Counts the events in the leading groups that fit into one response. The first group is always
+/// included, whatever its size.
 fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {
@@ -218,9 +257,12 @@ fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     count
 }
 
-/// One fragment is encoded while the one before it is still being sent.
+/// The memory needed to send `events` in fragments. Two fragments exist at a time: one is encoded
+/// while the previous one is still being sent.
 fn memory_for_fragments(events: &[Event]) -> usize {
-    events.len() * EVENT_BYTES + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
+    // Each event has a copy of its key, but shares its values with the store.
+    let waiting: usize = events.iter().map(|event| EVENT_BYTES + event.key.len()).sum();
+    waiting + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
 }
 
 fn size(event: &Event) -> usize {
@@ -238,4 +280,17 @@ fn translate(Event { id, key, record, previous }: Event) -> kv_proto::Event {
         ),
     };
     kv_proto::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: only a fixed size per event used to be counted.
+    #[test]
+    fn the_memory_for_fragments_includes_the_keys() {
+        let (id, key) = (EventId::default(), Bytes::from(vec![7; 4096]));
+        let events = vec![Event { id, key, record: None, previous: None }; 10_000];
+        assert!(10_000 * 4096 < memory_for_fragments(&events));
+    }
 }
