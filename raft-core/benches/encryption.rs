@@ -1,4 +1,4 @@
-//! What encryption costs: `cargo bench -p raft-core --features encryption --bench encryption`.
+//! What encryption costs: `cargo bench -p raft-kv-core --features encryption --bench encryption`.
 //!
 //! The benchmarks write and read a file in the target directory. Like a log segment, the file is
 //! filled with zeroes first. `write` does not sync, so it measures CPU time. `append` syncs each

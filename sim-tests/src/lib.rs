@@ -5,6 +5,8 @@
 //! seed -> plan -> world -> trace events -> observers: checkers, transcript, HTML page, marks
 //! ```
 //!
+//! **To test a state machine of your own, see [`simulate`].**
+//!
 //! Marks are rare situations that some run must reach. Each module may use only the modules above
 //! it in this list (`tests/layers.rs` checks that):
 //!
@@ -18,6 +20,7 @@
 //! | `checkers/` | observers that fail a run: the invariants of Raft |
 //! | `world/` | carries out a plan: machines, processes, network, clients, faults |
 //! | `run` | runs a plan with any state machine |
+//! | `typed` | runs plans with a `TypedState` |
 //! | `kv/` | the key-value service, and the checkers of its answers; only with the feature `kv` |
 //!
 //! For a failing seed, `cargo sim` prints the broken rule and writes the plan to a file. `cargo sim
@@ -31,8 +34,10 @@ pub mod kv;
 pub mod plan;
 pub mod rules;
 pub mod run;
+mod typed;
 pub mod watch;
 mod world;
 pub mod wrong_files;
 
 pub use raft_core::storage::simulated_disk::rng;
+pub use typed::{Simulated, SimulationError, simulate};

@@ -1,7 +1,7 @@
 //! Pins the encoded bytes of every kind of message and payload. Changing the encoding would break
 //! running clusters.
 //!
-//! `UPDATE=1 cargo test -p raft-core --test integration codec_golden` rewrites the expected bytes
+//! `UPDATE=1 cargo test -p raft-kv-core --test integration codec_golden` rewrites the expected bytes
 //! in `tests/data/codec.txt`; review the change with `git diff`.
 
 use std::fmt::Write;

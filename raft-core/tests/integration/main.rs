@@ -1,6 +1,6 @@
 //! All tests that use only the public interface of raft-core. They form one binary, so that their
 //! shared code is compiled and linked once. To run the tests of one file:
-//! `cargo test -p raft-core --test integration golden::`.
+//! `cargo test -p raft-kv-core --test integration golden::`.
 
 mod bootstrap_restart;
 mod bootstrap_rounds;
@@ -12,6 +12,7 @@ mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
 mod golden;
+mod member_cluster;
 mod meta_crash;
 mod node_cluster;
 mod node_examples;
@@ -28,6 +29,8 @@ mod simulated_disk_faults;
 mod snapshot_crash;
 mod support;
 mod thesis;
+mod transports;
+mod typed_state;
 mod wal_crash;
 mod wal_format;
 mod wal_props;
