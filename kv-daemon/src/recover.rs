@@ -146,7 +146,7 @@ impl StoppedCluster for Stopped {
         node.restore(&mut store).map_err(|error| explain(&self.best().path, &error))?;
         store.raise_revisions(REVISIONS_RAISED_BY);
         let written = write_directory(&self.files, &unfinished, node, log, &store)
-            .and_then(|()| rename_durably(&unfinished, &to));
+            .and_then(|()| Ok(rename_durably(&unfinished, &to)?));
         written.map_err(|error| {
             // If the cleanup fails too, only a `.tmp` directory is left behind.
             let _ = std::fs::remove_dir_all(&unfinished);
@@ -179,7 +179,7 @@ fn write_directory(
     node: &StoppedNode,
     log: &StoppedLog,
     store: &SharedStore,
-) -> Result<(), StorageError> {
+) -> Result<(), RecoverError> {
     create_recovered(&files.open(dir)?, node, log, store, &StorageOptions::new(random_bits()))
         .map(drop)
 }

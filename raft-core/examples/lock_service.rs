@@ -6,7 +6,7 @@
 //!
 //! This runs on one node. For three, start it with `Node::open_member`; nothing else changes.
 //!
-//! `cargo run -p raft-kv-core --example lock_service`
+//! `cargo run --example lock_service`
 
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
 

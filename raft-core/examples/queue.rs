@@ -4,7 +4,7 @@
 //! A submission may end without a known outcome. So each client numbers its commands, and the state
 //! remembers the last one of each client with its reply: then repeating a command does no harm.
 //!
-//! `cargo run -p raft-kv-core --example queue`
+//! `cargo run --example queue`
 
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
 

@@ -3,9 +3,9 @@
 //!
 //! ```text
 //! ALL="127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"
-//! cargo run -p raft-kv-core --example three_processes -- data/1 127.0.0.1:7001 $ALL
-//! cargo run -p raft-kv-core --example three_processes -- data/2 127.0.0.1:7002 $ALL
-//! cargo run -p raft-kv-core --example three_processes -- data/3 127.0.0.1:7003 $ALL
+//! cargo run --example three_processes -- data/1 127.0.0.1:7001 $ALL
+//! cargo run --example three_processes -- data/2 127.0.0.1:7002 $ALL
+//! cargo run --example three_processes -- data/3 127.0.0.1:7003 $ALL
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]

@@ -17,10 +17,10 @@ use std::sync::Arc;
 
 use super::errors::OpenError;
 use super::forming::check_can_form;
-use super::random_bits;
+use super::{NodeFailure, random_bits};
 use crate::bootstrap::cluster_id_of;
 use crate::membership::{Member, Membership};
-use crate::state_machine::{Malformed, Restore, StateMachine};
+use crate::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
@@ -62,7 +62,7 @@ pub enum RecoverError {
     /// This directory contains no node, or one that never belonged to a cluster or has received
     /// nothing from it.
     NoData,
-    /// The state machine does not accept the snapshot.
+    /// The state machine does not accept the snapshot or a command, or cannot save its state.
     Restore(Malformed),
 }
 
@@ -110,6 +110,7 @@ impl StoppedNode {
                 state.apply(entry.position, command);
             }
         }
+        check_state(state)?;
         let members = recovered.memberships().flat_map(Membership::members);
         Ok(StoppedLog {
             last: recovered.last(),
@@ -138,7 +139,7 @@ pub fn create_recovered<S: StateMachine>(
     log: &StoppedLog,
     state: &S,
     options: &StorageOptions,
-) -> Result<Meta, StorageError> {
+) -> Result<Meta, RecoverError> {
     assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.describe(""));
     let cluster = ClusterId(random_bits());
     let new = Meta { cluster: Some(cluster), ..Meta::create(&old.meta.name, random_bits()) };
@@ -149,7 +150,9 @@ pub fn create_recovered<S: StateMachine>(
     let address = known.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
     let alone = Membership::of_voters([(new.node_id, Member { name, address })]);
 
-    write_state(disk, &new, (log.last, log.term), &alone, state, options)?;
+    let pieces = state.snapshot();
+    check_state(state)?;
+    write_state(disk, &new, (log.last, log.term), &alone, pieces, options)?;
     new.store(&**disk)?;
     Ok(new)
 }
@@ -175,24 +178,31 @@ pub fn form_with_state<S: StateMachine>(
     let meta = dir.meta().clone();
     let cluster = cluster_id_of(alone);
     let meta = Meta { cluster: Some(cluster), ..meta };
-    write_state(dir.disk(), &meta, (last, last.term), alone, state, options)?;
+    let pieces = state.snapshot();
+    check_state(state).map_err(|why| OpenError::Failed(NodeFailure::State(why.to_string())))?;
+    write_state(dir.disk(), &meta, (last, last.term), alone, pieces, options)?;
     dir.form(cluster)?;
     Ok(cluster)
 }
 
-/// Writes a snapshot of this state, and a log that continues after it.
-fn write_state<S: StateMachine>(
+/// Refuses a state machine that has failed: it may have skipped commands, and its snapshot may be
+/// incomplete.
+fn check_state(state: &impl StateMachine) -> Result<(), Malformed> {
+    state.failure().map_or(Ok(()), |why| Err(why.clone()))
+}
+
+/// Writes a snapshot of these pieces, and a log that continues after it.
+fn write_state(
     disk: &Arc<dyn Disk>,
     meta: &Meta,
     (last, term): (LogPosition, Term),
     membership: &Membership,
-    state: &S,
+    mut pieces: Box<dyn SnapshotSource>,
     options: &StorageOptions,
 ) -> Result<(), StorageError> {
     let cluster = meta.cluster.expect("the node of a state belongs to a cluster");
     let owner = FileOwner { cluster, node: meta.node_id };
     let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.writer(last, membership)?;
-    let mut pieces = state.snapshot();
     while let Some(piece) = pieces.next_piece() {
         writer.write_piece(&piece)?;
     }
@@ -221,7 +231,7 @@ impl fmt::Display for RecoverError {
             }
             RecoverError::Restore(malformed) => write!(
                 f,
-                "the snapshot was written by another program, or by another version of it: {malformed}"
+                "the data was written by another program, or by another version of it: {malformed}"
             ),
         }
     }

@@ -14,6 +14,8 @@ use super::errors::SubmitError;
 use super::handle::Handle;
 use super::lock;
 use super::ticket::{Ticket, ticket};
+use crate::config::ENTRY_BYTES_LIMIT;
+use crate::consensus::event::ProposalRefusal;
 use crate::proposals::UnknownCause;
 use crate::state_machine::StateMachine;
 use crate::typed::{Typed, TypedState};
@@ -85,6 +87,12 @@ impl<S: StateMachine> Handle<S> {
     }
 
     fn enqueue(&self, command: Bytes, submitter: Submitter<S::Reply>) {
+        // No leader could accept such a command, and no transport could carry it there.
+        let (bytes, bytes_max) = (command.len() as u64, ENTRY_BYTES_LIMIT);
+        if bytes_max < bytes {
+            let refusal = ProposalRefusal::TooLarge { bytes, bytes_max };
+            return submitter.end(Err(SubmitError::NotApplied(refusal)));
+        }
         let deadline = self.now() + self.shared.request_timeout;
         self.shared.submissions.add(command, deadline, submitter);
     }

@@ -2,13 +2,16 @@
 //! and leave, and commands that are submitted at any of them are applied at most once.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use raft_core::message::Message;
 use raft_core::node::{Discovery, RemoveError};
 use raft_core::prelude::*;
 use raft_core::storage::simulated_disk::SimulatedDisk;
+use raft_core::transport::{Endpoint, InMemoryTransport, MemberTransport, RequestError, Transport};
 
 use crate::node_support::{Ledger, TIMEOUT, ledger, options, wait_until};
 
@@ -202,4 +205,60 @@ fn a_node_that_finds_no_cluster_says_what_to_do() {
         let error = error(address, options);
         assert!(error.contains(expected), "{error}");
     }
+}
+
+/// A transport whose requests to `b:1` hang while `hang` is locked. It reports those to `c:1`.
+#[derive(Clone)]
+struct HangingTransport {
+    inner: InMemoryTransport,
+    hang: Arc<Mutex<()>>,
+    calls_to_c: Sender<()>,
+}
+
+impl Transport for HangingTransport {
+    fn send(&mut self, messages: Vec<Message>) {
+        self.inner.send(messages);
+    }
+}
+
+impl MemberTransport for HangingTransport {
+    fn address(&self) -> String {
+        self.inner.address()
+    }
+
+    fn listen(&self, node: Arc<dyn Endpoint>) -> std::io::Result<()> {
+        self.inner.listen(node)
+    }
+
+    fn request(&self, to: &str, request: Bytes, timeout: Duration) -> Result<Bytes, RequestError> {
+        match to {
+            "b:1" => drop(self.hang.lock()),
+            _ => drop(self.calls_to_c.send(())),
+        }
+        self.inner.request(to, request, timeout)
+    }
+
+    fn close(&self) {
+        self.inner.close();
+    }
+}
+
+/// Regression: each round of calls waited for its slowest call. A node that had lost its disk could
+/// start between two rounds, hear from nobody, and form a second cluster.
+#[test]
+fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
+    let (network, options) = (InMemoryNetwork::new(), fast(MemberOptions::form(THREE)));
+    let machines = three(&network, &options);
+    let disk = machines.iter().find(|it| it.address == "a:1").unwrap().disk.clone();
+    drop(machines);
+
+    let (hang, (calls_to_c, calls)) = (Arc::<Mutex<()>>::default(), channel());
+    let transport =
+        HangingTransport { inner: network.bind("a:1"), hang: Arc::clone(&hang), calls_to_c };
+    let hanging = hang.lock().unwrap();
+    let node = Node::open_member_on(Arc::new(disk), options, Ledger::default(), transport).unwrap();
+    let are_repeated = (0..3).all(|_| calls.recv_timeout(TIMEOUT).is_ok());
+    drop(hanging);
+    assert!(are_repeated);
+    node.stop().unwrap();
 }

@@ -23,10 +23,13 @@ const ARGUMENTS: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
 fn the_single_node_keeps_its_data_after_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
+    // With the manifest of the workspace, cargo reuses what it has built for the tests.
+    let mut cargo = Command::new(env!("CARGO"));
+    let located = cargo.args(["locate-project", "--workspace", "--message-format=plain"]).output();
+    let manifest = String::from_utf8(located.unwrap().stdout).unwrap();
+    let (manifest, folder) = (manifest.trim_end(), tempfile::tempdir().unwrap());
     for runs in 1..=3 {
         let mut cargo = Command::new(env!("CARGO"));
-        let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
         cargo.args(["run", "--quiet", "--manifest-path", manifest, "--example", "single_node"]);
         let Output { stdout, stderr, .. } = cargo.current_dir(folder.path()).output().unwrap();
         assert_eq!(

@@ -1,9 +1,12 @@
 //! Typed states on a node: their snapshots, and what happens to commands and states that cannot be
 //! decoded.
 
-use raft_core::node::NodeFailure;
+use std::sync::Arc;
+
+use raft_core::node::{NodeFailure, RecoverError, StoppedNode};
 use raft_core::prelude::*;
 use raft_core::state_machine::PIECE_BYTES_MAX;
+use raft_core::storage::disk::FileDisk;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +77,18 @@ fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
     assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
     let node = Node::open(dir.path(), empty::<Command>()).unwrap();
     assert_eq!(node.read(|list| list.0.len()).wait(), Ok(1));
+}
+
+/// Regression: the recovery succeeded, without that command and all commands after it.
+#[test]
+fn an_older_program_does_not_recover_a_directory_with_a_newer_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), empty()).unwrap();
+    node.submit(Command::Sparse { number: Some(1) }).wait().unwrap();
+    node.stop().unwrap();
+    let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
+    assert!(stopped.restore(&mut empty::<Command>()).is_ok());
+    assert!(matches!(stopped.restore(&mut empty::<OldCommand>()), Err(RecoverError::Restore(_))));
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! - a node that has lost its disk learns that a cluster expects it, and forms no new one.
 
 use std::collections::BTreeMap;
-use std::thread;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use super::protocol::Caller;
@@ -21,9 +21,12 @@ use crate::state_machine::StateMachine;
 use crate::transport::MemberTransport;
 use crate::types::{ClusterId, NodeId};
 
-/// The pause between two rounds of calls. With the timeout of a call, it has to be shorter than
-/// [`listen_time`](crate::bootstrap::listen_time).
+/// The pause between two calls to the same address. It has to be shorter than
+/// [`listen_time`](crate::bootstrap::listen_time), or a node that has lost its disk could start
+/// between two calls and form a new cluster. That is also why no call waits for an earlier one.
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
+/// How many calls to one address may be in progress. Each has a thread.
+const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// How many addresses are remembered. Removed members count too.
 const FOUND_MAX: usize = 4 * MEMBERS_MAX;
 
@@ -87,22 +90,36 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
 ) {
     let events = node.events();
     let mut call_at = Instant::now();
-    loop {
-        let status = node.status();
-        if status.stopped || status.failed.is_some() {
-            return;
-        }
-        if call_at <= Instant::now() {
-            let is_silent = |id| member.election_timeout <= status.core.silent_for(id, node.now());
-            if status.leads() {
-                record_new_address(member, node, &status, is_silent);
+    thread::scope(|scope| {
+        let mut calls: Vec<(String, ScopedJoinHandle<'_, ()>)> = Vec::new();
+        loop {
+            let status = node.status();
+            if status.stopped || status.failed.is_some() {
+                return;
             }
-            call(member, to_call(member, &status, is_silent));
-            call_at = Instant::now() + CALL_INTERVAL;
+            if call_at <= Instant::now() {
+                let is_silent =
+                    |id| member.election_timeout <= status.core.silent_for(id, node.now());
+                if status.leads() {
+                    record_new_address(member, node, &status, is_silent);
+                }
+                calls.retain(|(_, thread)| !thread.is_finished());
+                for (address, expects_member) in to_call(member, &status, is_silent) {
+                    if calls.iter().filter(|(it, _)| *it == address).count() < CALLS_PER_ADDRESS_MAX
+                    {
+                        let (thread, called) = (thread::Builder::new(), address.clone());
+                        let call = move || call(member, &called, expects_member);
+                        // If no thread can be started, the next round tries again.
+                        let thread = thread.name("member".to_owned()).spawn_scoped(scope, call);
+                        calls.extend(thread.map(|thread| (address, thread)));
+                    }
+                }
+                call_at = Instant::now() + CALL_INTERVAL;
+            }
+            // This also returns when the node ends, because that is an event.
+            events.recv_timeout(call_at.saturating_duration_since(Instant::now()));
         }
-        // The end of the node is an event.
-        events.recv_timeout(call_at.saturating_duration_since(Instant::now()));
-    }
+    });
 }
 
 /// The addresses to call, and whether a member is expected at each.
@@ -127,25 +144,16 @@ fn to_call<S: StateMachine, T: MemberTransport>(
     addresses
 }
 
-/// Calls all at once, so that a dead machine does not delay the calls to the others.
+/// Says hello at an address, and remembers which node of our cluster is there.
 fn call<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
-    addresses: BTreeMap<String, bool>,
+    address: &str,
+    expects_member: bool,
 ) {
-    let call_one = |address: String, expects_member| {
-        let Ok(hello) = member.hello_at(&address, expects_member) else { return };
-        if member.cluster.get().is_some_and(|it| hello.state == NodeState::Formed { cluster: *it })
-        {
-            member.found_at(hello.identity.node_id, hello.identity.address);
-        }
-    };
-    thread::scope(|scope| {
-        for (address, expects_member) in addresses {
-            let thread = thread::Builder::new().name("member".to_owned());
-            // Without a thread the call is made in the next round.
-            let _ = thread.spawn_scoped(scope, move || call_one(address, expects_member));
-        }
-    });
+    let Ok(hello) = member.hello_at(address, expects_member) else { return };
+    if member.cluster.get().is_some_and(|it| hello.state == NodeState::Formed { cluster: *it }) {
+        member.found_at(hello.identity.node_id, hello.identity.address);
+    }
 }
 
 /// The leader records the address of a member that answers at another one than is listed.

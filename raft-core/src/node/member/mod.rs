@@ -58,6 +58,9 @@ const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The leader may take two election timeouts to append a batch, at least this long, and a second more
 /// for each MiB. By then a leader that hangs has been replaced.
 const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The longest answer of another node. Its texts may be quoted in our own answers, which have a
+/// limit too. The positions of a full batch take less than a fifth of this.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often the status is checked while a change of the membership is awaited.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -304,6 +307,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         timeout: Duration,
     ) -> Result<Answer, RequestError> {
         let answer = self.transport.request(address, request.encode(commands), timeout)?;
+        if ANSWER_BYTES_MAX < answer.len() {
+            return Err(RequestError::NoAnswer(format!("an answer of {} bytes", answer.len())));
+        }
         Answer::decode(&answer).map_err(|why| RequestError::NoAnswer(why.to_string()))
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -100,7 +101,8 @@ fn start_reader(shared: &Arc<Shared>, number: u64, stream: TcpStream) -> io::Res
     let stream = Arc::new(stream);
     let (shared, for_thread) = (Arc::clone(shared), Arc::clone(&stream));
     thread::Builder::new().name("tcp-read".to_owned()).spawn(move || {
-        serve(&shared, &for_thread);
+        // The node's own code runs here too. If it panics, the connection must still be released.
+        let _ = catch_unwind(AssertUnwindSafe(|| serve(&shared, &for_thread)));
         lock(&shared.listener.accepted).remove(&number);
     })?;
     accepted.insert(number, stream);
