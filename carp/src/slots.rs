@@ -128,8 +128,8 @@ pub fn draw(slot: Slot, member_hash: u64) -> u64 {
     mix64(slot_hash(slot) ^ member_hash)
 }
 
-/// -log2(`draw` / 2^64) with 32 fraction bits, truncated: from 1 to 2^38. A `draw` of 0 counts as
-/// 1.
+/// -log2(`draw` / 2^64) with 32 fraction bits, rounded up: from 1 to 2^38. A `draw` of 0 counts
+/// as 1.
 ///
 /// The member with the smallest -log(u) / w wins a slot, where u is its draw and w its weight. That
 /// quotient is exponentially distributed with rate w, so each member wins slots in proportion to
@@ -142,10 +142,10 @@ pub fn neg_log2(draw: u64) -> u64 {
     let mut fraction = 0u64;
     for _ in 0..FRACTION_BITS {
         let square = u128::from(mantissa) * u128::from(mantissa);
-        let doubled = (square >> 127) as u64;
-        fraction = fraction << 1 | doubled;
+        let next_bit = (square >> 127) as u64;
+        fraction = fraction << 1 | next_bit;
         // A square of 2 or more is halved. In both cases the result fits into 64 bits.
-        mantissa = (square >> (63 + doubled)) as u64;
+        mantissa = (square >> (63 + next_bit)) as u64;
     }
     (64 << FRACTION_BITS) - (u64::from(exponent) << FRACTION_BITS | fraction)
 }

@@ -1,5 +1,6 @@
 //! A replicated counter in a web service. Any node answers `POST /add/5` and `GET /`. It uses only
-//! raft-core, serde, tokio and warp; it is in this package because the last two are here already.
+//! raft-core, serde, tokio and warp; it is in this package because kv-daemon already depends on
+//! tokio and warp.
 //!
 //! ```text
 //! ALL="127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003"
@@ -35,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [dir, http, address, members @ ..] = &args[..] else {
         return Err("usage: web_counter DIRECTORY HTTP_ADDRESS OWN_ADDRESS ALL_ADDRESSES...".into());
     };
-    // Opening blocks, so it comes before the runtime. Within one, use `spawn_blocking`.
+    // `open_member` blocks, so call it before starting tokio. In async code, use `spawn_blocking`.
     let (state, transport) = (Typed::new(Counter::default()), TcpTransport::bind(address)?);
     let node = Node::open_member(dir, MemberOptions::form(members), state, transport)?;
     tokio::runtime::Runtime::new()?.block_on(async {
@@ -58,7 +59,7 @@ pub(crate) async fn serve(node: Handle<Typed<Counter>>, listener: TcpListener) {
 async fn add(amount: u64, node: Handle<Typed<Counter>>) -> WithStatus<String> {
     match node.submit(amount).await {
         Ok(value) => with_status(format!("{value}\n"), StatusCode::OK),
-        // The client must not simply repeat this one: the amount may have been added.
+        // The client must not simply retry this request: the amount may have been added.
         Err(error @ SubmitError::Unknown(_)) => {
             with_status(format!("{error}\n"), StatusCode::GATEWAY_TIMEOUT)
         }

@@ -503,9 +503,9 @@ impl KvNode {
             Phase::Serving
         };
         let contact = serving.contact(status);
-        let leads_in = status.core.ready.then_some(status.core.term);
+        let leader_term = status.core.ready.then_some(status.core.term);
         let (me, leader) = (self.me.node_id, status.leader());
-        View { me, leader, leads_in, contact, phase, ownership }
+        View { me, leader, leader_term, contact, phase, ownership }
     }
 }
 

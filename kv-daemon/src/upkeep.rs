@@ -24,7 +24,7 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
     let Some(serving) = node.serving() else { return };
     let (mut checkpoint, mut map_epoch) = (None, serving.store.map_epoch());
     // The last term in which this node led, and the commit index when it began to lead.
-    let (mut leads_in, mut committed_before) = (Term(0), Index(0));
+    let (mut leader_term, mut committed_before) = (Term(0), Index(0));
     let mut has_more = false;
     loop {
         if !has_more {
@@ -56,8 +56,8 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             continue;
         }
         let core = &status.core;
-        if leads_in != core.term {
-            (leads_in, committed_before) = (core.term, core.committed);
+        if leader_term != core.term {
+            (leader_term, committed_before) = (core.term, core.committed);
         }
         // No lease can be renewed before this node has applied what earlier leaders have committed,
         // so no lease may expire before then either.

@@ -1,10 +1,11 @@
 //! A lock service: locks that expire, with fencing tokens.
 //!
-//! A state machine must not read a clock, so each command brings the time with it. A holder may be
-//! paused beyond the end of its lock without noticing. So each grant has a larger token than all
-//! before it, and the protected resource refuses a token that is smaller than one it has seen.
+//! A state machine must not read a clock, so each command carries the current time. A holder may be
+//! paused until after its lock expires, without noticing. So each grant has a larger token than all
+//! earlier grants, and the protected resource refuses a token that is smaller than one it has seen.
 //!
-//! This runs on one node. For three, start it with `Node::open_member`; nothing else changes.
+//! This runs on one node. For a cluster, start each node with `Node::open_member`; nothing else
+//! changes.
 //!
 //! `cargo run --example lock_service`
 
@@ -30,7 +31,7 @@ struct Grant {
     until: SystemTime,
 }
 
-/// Repeating a command does no harm, so a client may do that if its outcome is unknown.
+/// Repeating a command does no harm, so a client may retry when the outcome is unknown.
 #[derive(Serialize, Deserialize)]
 enum Command {
     /// Takes the lock if it is free or has expired, or extends it for its owner.
@@ -48,7 +49,7 @@ enum Command {
 
 impl TypedState for Locks {
     type Command = Command;
-    /// Who holds the lock after the command.
+    /// The lock's current grant after the command, if any.
     type Reply = Option<Grant>;
 
     fn apply(&mut self, command: Command) -> Option<Grant> {
@@ -79,7 +80,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let node = Node::open(dir.path(), Typed::new(Locks::default()))?;
     let (start, minute) = (SystemTime::now(), Duration::from_secs(60));
-    // Returns the token, if `owner` holds the lock for a minute from `now`.
+    // Requests the lock for one minute from `now`. Returns the token if `owner` gets the lock.
     let acquire = |owner: &str, now: SystemTime| {
         let (lock, until) = ("printer".to_owned(), now + minute);
         let holder = node.submit(Command::Acquire { lock, owner: owner.to_owned(), now, until });
@@ -92,7 +93,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
 
     assert_eq!(acquire("alice", start)?, Some(1));
     assert_eq!(acquire("bob", start)?, None);
-    // Alice has not extended her lock. Her old token no longer releases it.
+    // Alice's lock has expired, so Bob gets it. Her old token cannot release his lock.
     assert_eq!(acquire("bob", start + 2 * minute)?, Some(2));
     assert!(release(1)?.is_some_and(|grant| grant.owner == "bob"));
     assert!(release(2)?.is_none());

@@ -10,7 +10,7 @@
 //! | the network | [`TcpTransport`](transport::TcpTransport), [`InMemoryNetwork`](transport::InMemoryNetwork), or [your own](transport) |
 //! | tests under crashes and partitions | `simulate` in the crate `sim-tests`, in the same repository |
 //!
-//! The other modules are what a node is made of. Most programs never need them.
+//! The other modules are the building blocks of a node. Most programs never need them.
 //!
 //! ## The data path
 //!

@@ -1,12 +1,12 @@
 //! The interface that users of the library implement: the replicated state machine.
 //!
-//! A state that fits into memory twice is easier to write as a
+//! If two copies of your state fit into memory, it is easier to implement a
 //! [`TypedState`](crate::typed::TypedState).
 //!
-//! It has three required methods. Replicas that apply the same commands in the same order must reach the
-//! same state, so `apply` must not use a clock, a random source or anything else outside the state.
-//! It cannot fail either: if the condition of a command does not hold, the reply says so, and a
-//! broken disk stops the whole node.
+//! `StateMachine` has three required methods. Replicas that apply the same commands in the same
+//! order must reach the same state, so `apply` must not use a clock, a random source or anything
+//! else outside the state. `apply` cannot fail either: if the condition of a command does not hold,
+//! the reply says so, and a broken disk stops the whole node.
 
 use std::error::Error;
 use std::fmt;
@@ -15,8 +15,9 @@ use bytes::Bytes;
 
 use crate::types::LogPosition;
 
-/// The largest piece that a [`SnapshotSource`] may return: 1 MiB, so that reading, writing or
-/// sending one never causes a long pause. The state machine has to split larger values.
+/// The largest piece (chunk of a snapshot) that a [`SnapshotSource`] may return: 1 MiB, so that
+/// reading, writing or sending one never causes a long pause. The state machine has to split larger
+/// values.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
 /// The replicated state, with commands as bytes and snapshots in pieces.
@@ -60,19 +61,21 @@ pub trait StateMachine: Send + 'static {
     /// Applies a committed command. `at` is its position in the log: unique, and increasing.
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply;
 
-    /// A frozen view of everything applied so far. This method is called in the step loop, so it
-    /// must return at once: share the data, do not copy it. The pieces are read on another thread.
+    /// Returns an immutable view of everything applied so far. The node processes no events during
+    /// this call, so it must return at once: share the data, do not copy it. The pieces are read on
+    /// another thread.
     fn snapshot(&self) -> Box<dyn SnapshotSource>;
 
-    /// Replaces the state by that of a snapshot, in the same pieces and the same order in which
-    /// they were written. After [`Restore::End`] the state is exactly what it was when the snapshot
-    /// was taken. If the process dies before that, the next start begins again with
-    /// [`Restore::Begin`].
+    /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
+    /// were written, and in the same order. After [`Restore::End`] the state is exactly what it was
+    /// when the snapshot was taken. If the process dies before that, the next start begins again
+    /// with [`Restore::Begin`].
     fn restore(&mut self, step: Restore) -> Result<(), Malformed>;
 
     /// Why this state machine cannot continue, for example after a command that only a newer
-    /// version of the program understands. A [`Node`](crate::node::Node) asks after the other
-    /// methods, and then fails: it answers nothing from this state, and writes no snapshot of it.
+    /// version of the program understands. A [`Node`](crate::node::Node) checks this after calling
+    /// the other methods. On `Some`, the node fails: it answers no request from this state, and
+    /// writes no snapshot of it.
     fn failure(&self) -> Option<&Malformed> {
         None
     }
@@ -107,7 +110,7 @@ pub enum Restore {
 pub struct Malformed(pub String);
 
 impl Malformed {
-    /// With this explanation.
+    /// Creates the error with `text` as its explanation.
     pub fn new(text: impl Into<String>) -> Malformed {
         Malformed(text.into())
     }

@@ -1,7 +1,7 @@
 //! State machines with commands and replies of their own types, for states that fit into memory.
 //!
-//! Implement [`TypedState`], and give the node a [`Typed`] around your state. This file encodes
-//! commands and snapshots; it never decides what a command does.
+//! Implement [`TypedState`], wrap your state in a [`Typed`], and pass that to the node. This module
+//! encodes commands and snapshots; it never decides what a command does.
 
 use std::cell::OnceCell;
 use std::ops::Deref;
@@ -14,8 +14,9 @@ use crate::codec::user_value;
 use crate::state_machine::{Malformed, PIECE_BYTES_MAX, Restore, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
-/// The first bytes of every typed command. They tell bytes that were proposed by mistake, which all
-/// members skip, from a command that only a newer program understands, which none may skip.
+/// The first bytes of every typed command. All members skip an entry without this prefix: it was
+/// proposed by mistake. An entry that has the prefix but cannot be decoded comes from a newer
+/// program, and must not be skipped.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 
 /// A replicated state with its own commands and replies.
@@ -55,14 +56,15 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// # Size
 ///
 /// The node pauses while it takes a snapshot: it saves the state, and loads it once to check that
-/// it can. This has to take much less than the election timeout (400 ms), which allows some tens of
-/// megabytes. For a larger state, implement [`StateMachine`], whose snapshots are streamed.
+/// the saved bytes are readable. This has to take much less than the election timeout (400 ms),
+/// which allows some tens of megabytes. For a larger state, implement [`StateMachine`], whose
+/// snapshots are streamed.
 ///
 /// # Changing the types later
 ///
 /// Commands and states are stored in a compact form without the names of fields (bincode), which
-/// does not support `#[serde(flatten)]`, `untagged` and `skip_serializing_if`. Logs and snapshots
-/// that exist must stay readable:
+/// does not support `#[serde(flatten)]`, `untagged` and `skip_serializing_if`. Existing logs and
+/// snapshots must stay readable:
 ///
 /// - Add a variant at the *end* of the command enum, and submit it only when all members run the new
 ///   program. Never change, remove or reorder variants. A node that meets a command which it cannot
@@ -70,9 +72,10 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// - To change the fields of the state, write your own [`save`](TypedState::save) and
 ///   [`load`](TypedState::load), with a version number or in a format like JSON.
 pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
-    /// What changes the state.
+    /// The type of the commands that change the state.
     type Command: Serialize + DeserializeOwned;
-    /// What the submitter of a command receives. If a command can be rejected, make this a `Result`.
+    /// The reply that the submitter of a command receives. If a command can be rejected, make this
+    /// a `Result`.
     type Reply: Send + 'static;
 
     /// Applies a committed command. Every member must get the same state and the same reply: do not
@@ -85,19 +88,19 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
         user_value::encode(self, Vec::new())
     }
 
-    /// The state that [`save`](TypedState::save) returned these bytes for, on any member and in any
-    /// earlier version of the program.
+    /// Rebuilds the state from bytes that [`save`](TypedState::save) returned. The bytes may come
+    /// from any member, and from any earlier version of the program.
     fn load(bytes: &[u8]) -> Result<Self, Malformed> {
         user_value::decode(bytes)
     }
 }
 
 /// Makes a [`TypedState`] a [`StateMachine`]. It dereferences to the state, so the function that is
-/// passed to [`read`](crate::node::Handle::read) uses its fields and methods directly.
+/// passed to [`read`](crate::node::Handle::read) can use the state's fields and methods directly.
 #[derive(Debug)]
 pub struct Typed<T> {
     state: T,
-    /// The pieces of the snapshot that is being restored.
+    /// The bytes received so far of the snapshot that is being restored.
     restored: Vec<u8>,
     failure: OnceCell<Malformed>,
 }
@@ -111,16 +114,16 @@ impl<T: TypedState> Typed<T> {
         typed
     }
 
-    /// The bytes of a command in the log. Fails if they could not be decoded again.
+    /// Encodes a command for the log. Fails if the encoded bytes cannot be decoded again.
     pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
         let bytes = user_value::encode(command, COMMAND_PREFIX.to_vec())?;
-        // Once in the log, such a command would stop every member.
+        // Once in the log, a command that cannot be decoded would stop every member.
         user_value::decode::<T::Command>(&bytes[COMMAND_PREFIX.len()..])?;
         Ok(bytes.into_boxed_slice().into())
     }
 
-    /// The state as bytes that can be loaded; otherwise the state machine has failed. The log is
-    /// deleted after a snapshot, so one that cannot be loaded would lose all data.
+    /// Saves the state and checks that it loads again. If not, marks the state machine as failed:
+    /// the log is deleted after a snapshot, so an unreadable snapshot would lose all data.
     fn save(&self) -> Bytes {
         match self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes)) {
             Ok(bytes) => bytes.into(),

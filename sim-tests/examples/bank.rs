@@ -1,5 +1,5 @@
-//! Another state machine in the simulation: a bank. However nodes crash, its transfers must neither
-//! create nor lose money. `cargo run --release -p sim-tests --example bank`
+//! Runs a custom state machine, a bank, in the simulator. No matter how nodes crash, transfers must
+//! neither create nor lose money. `cargo run --release -p sim-tests --example bank`
 
 use bytes::Bytes;
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};

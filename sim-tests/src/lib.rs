@@ -16,7 +16,7 @@
 //! | `plan/` | all decisions made before a run: generated, read from text, shrunk |
 //! | `disk`, `wrong_files` | the simulated disk, and wrong files with valid checksums |
 //! | `app/` | the application on top of Raft: any state machine |
-//! | `watch/` | the events that observers receive, and transcript, HTML page, marks and reports |
+//! | `observers/` | the events that observers receive, and transcript, HTML page, marks and reports |
 //! | `checkers/` | observers that fail a run: the invariants of Raft |
 //! | `world/` | carries out a plan: machines, processes, network, clients, faults |
 //! | `run` | runs a plan with any state machine |
@@ -31,11 +31,11 @@ mod checkers;
 pub mod disk;
 #[cfg(feature = "kv")]
 pub mod kv;
+pub mod observers;
 pub mod plan;
 pub mod rules;
 pub mod run;
 mod typed;
-pub mod watch;
 mod world;
 pub mod wrong_files;
 

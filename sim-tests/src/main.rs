@@ -19,11 +19,11 @@ use clap::{ArgGroup, Parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
 use sim_tests::kv::Kv;
+use sim_tests::observers::report::Report;
+use sim_tests::observers::transcript;
 use sim_tests::plan::{Plan, Shrunk, generate, shrink};
 use sim_tests::rules::Violation;
 use sim_tests::run;
-use sim_tests::watch::report::Report;
-use sim_tests::watch::transcript;
 
 /// Runs the whole system in a deterministic simulation, once for each seed.
 #[derive(Parser)]
@@ -111,7 +111,7 @@ fn main() -> ExitCode {
 fn read_plan(file: &PathBuf) -> Result<Plan, String> {
     let text = fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
     let plan: Plan = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
-    match plan.refusal() {
+    match plan.validation_error() {
         Some(why) => Err(format!("{}: {why}", file.display())),
         None => Ok(plan),
     }

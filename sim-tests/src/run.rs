@@ -3,12 +3,12 @@
 use crate::app::App;
 use crate::app::simple::SimpleApp;
 use crate::checkers::invariants::Invariants;
+use crate::observers::Observer;
+use crate::observers::html::Page;
+use crate::observers::mark_detector::MarkDetector;
+use crate::observers::summary::RunSummary;
+use crate::observers::transcript::Transcript;
 use crate::plan::Plan;
-use crate::watch::Observer;
-use crate::watch::html::Page;
-use crate::watch::mark_detector::MarkDetector;
-use crate::watch::summary::RunSummary;
-use crate::watch::transcript::Transcript;
 use crate::world::World;
 
 /// An application with checkers of its own.

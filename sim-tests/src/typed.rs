@@ -1,4 +1,4 @@
-//! Simulates a [`TypedState`]: the shortest way to test a state machine of one's own.
+//! Simulates a [`TypedState`]: the shortest way to test your own state machine.
 
 use std::error::Error;
 use std::fmt;
@@ -14,7 +14,8 @@ use crate::plan::{ClientOp, OpKind, generate};
 use crate::rules::Violation;
 use crate::run::run;
 
-/// Among this many seeds in a row there is a plan of every size that plans have.
+/// How many seeds to try to find a plan (the settings and faults of a run) with the requested
+/// number of voters. This is enough for every supported cluster size.
 const SEEDS_PER_RUN_MAX: usize = 1000;
 
 /// A state that [`simulate`] can test. Its replies must implement `Hash`.
@@ -22,14 +23,14 @@ const SEEDS_PER_RUN_MAX: usize = 1000;
 /// Equal states must save equal bytes, because that is how replicas are compared: use `BTreeMap`, not
 /// `HashMap`.
 pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
-    /// A command of a client, made from 64 random bits.
+    /// Builds a client command from 64 random bits.
     fn command(random: u64) -> Self::Command;
 
-    /// Checks a rule that the state must always keep. It is called on every node, at every 16th entry.
+    /// Checks an invariant of the state. It is called on every node, at every 16th entry.
     ///
     /// # Errors
     ///
-    /// What is wrong with the state.
+    /// A description of the violated invariant.
     fn check(&self) -> Result<(), String> {
         Ok(())
     }
@@ -38,14 +39,14 @@ pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
 /// Why [`simulate`] has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SimulationError {
-    /// The run with this seed has broken a rule, and does so again every time.
+    /// The run with this seed violated an invariant. The same seed always reproduces the violation.
     Broken {
-        /// For [`generate`], which makes the plan of the run.
+        /// Pass this to [`generate`] to get the plan of the run: its settings and faults.
         seed: u64,
-        /// The rule, and what was seen.
+        /// The violated invariant, and what was observed.
         violation: Violation,
     },
-    /// No plan has this many voters.
+    /// The simulator generates no cluster with this many voters.
     NoSuchSize(u8),
 }
 
@@ -87,7 +88,7 @@ pub enum SimulationError {
 ///
 /// # Errors
 ///
-/// The first run that has broken a rule.
+/// When a run violates an invariant, or `nodes` is not a supported cluster size.
 pub fn simulate<T: Simulated>(nodes: u8, runs: usize) -> Result<u64, SimulationError> {
     let (mut seeds, mut acknowledged) = (1.., 0);
     for _ in 0..runs {

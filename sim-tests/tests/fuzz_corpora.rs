@@ -182,7 +182,7 @@ fn commands() -> Vec<Seed> {
     let condition =
         Condition { retry_key: Some(Bytes::from_static(b"retry")), ..Condition::default() };
     let delete = Request::Delete { key: Bytes::from_static(b"a"), condition };
-    let once = Command::encode_request(&delete).unwrap();
+    let with_retry_key = Command::encode_request(&delete).unwrap();
     let end = LeaseCommand::End { term: Term(0), numbers: vec![1] };
     let text = Bytes::from(shard_map().to_json());
     let set_map = ShardCommand::SetMap { cluster: cluster("one"), text };
@@ -191,7 +191,7 @@ fn commands() -> Vec<Seed> {
     };
     vec![
         ("commands", "transaction", transaction().encode().to_vec()),
-        ("commands", "once", once.to_vec()),
+        ("commands", "once", with_retry_key.to_vec()),
         ("commands", "end-leases", end.encode().to_vec()),
         ("commands", "set-map", set_map.encode().to_vec()),
         ("commands", "handoffs", handoffs.encode().to_vec()),

@@ -81,7 +81,7 @@ const LAYERS: [Layers; 3] = [
             ("disk", 3),
             ("wrong_files", 3),
             ("app", 4),
-            ("watch", 5),
+            ("observers", 5),
             ("checkers", 6),
             ("world", 7),
             ("run", 8),

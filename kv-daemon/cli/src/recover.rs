@@ -145,8 +145,8 @@ fn reason(all: &[Directory], best: &Directory) -> String {
     match others.is_empty() {
         true => format!("{path} is the only directory; its log ends at {last} (index@term)."),
         false => format!(
-            "{path} is the best: no other log ends later than at {last} (index@term; the higher term \
-             counts first). The others end: {}.",
+            "{path} has the newest log: it ends at {last} (index@term; compared by term, then by \
+             index). The other logs: {}.",
             others.join(", ")
         ),
     }

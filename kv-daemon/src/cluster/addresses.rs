@@ -1,7 +1,8 @@
 //! Keeps the addresses of the members up to date. A node that was started with a new address tells
-//! the cluster. If several members have moved and do not find each other any more, each asks the
-//! nodes at all addresses that it knows, also those of `--peers` and `--join`, who they are. A new
-//! member that was removed before it had any data learns that from the same answers.
+//! the cluster. If several members have moved and do not find each other any more, each sends a
+//! hello request ("who are you?") to every address it knows, including the addresses in `--peers`
+//! and `--join`. A new member that was removed before it had any data learns of its removal from
+//! the answers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SEARCH_AFTER: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs as long as the node. `known`: the addresses in its flags. `new_address`: its own address,
-/// if the other members do not know that yet.
+/// Runs until the node stops. `known` holds the addresses from `--peers` and `--join`.
+/// `new_address` is this node's address, if the other members do not know it yet.
 pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Option<String>) {
     let mut leader_seen_at = Instant::now();
     while !node.is_stopping() {
@@ -55,8 +56,8 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
     }
 }
 
-/// Asks the leader to record this address of this node. `known`: where the leader may be if it has
-/// moved too.
+/// Asks the leader to record `address` for this node. Also tries the `known` addresses, in case the
+/// leader has moved too.
 async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address: &str) {
     let (status, id) = (serving.handle.status(), node.me.node_id);
     if status.leads() {
@@ -83,9 +84,9 @@ async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address:
     }
 }
 
-/// Searches for members at the known addresses, and at those in the log. From then on, messages to
-/// a member go to the address where it was found, until a leader has recorded it. Returns the
-/// address at which the cluster lists this node.
+/// Searches for members at the known addresses, and at the addresses in the membership. From then
+/// on, messages to a member go to the address where it was found, until a leader has recorded that
+/// address. Returns the address at which the cluster lists this node.
 async fn search(serving: &Serving, known: &[PeerSpec], tls: Option<&ClientTls>) -> Option<String> {
     let status = serving.handle.status();
     let (me, membership) = (status.core.id, &status.core.membership);

@@ -1,6 +1,6 @@
 //! How a node without a cluster finds its peers, and then forms a cluster with them, joins theirs,
-//! or returns to one that still expects it. Also sends single requests to other nodes for other
-//! modules.
+//! or returns to one that still expects it. Other modules use `ask` and `hello` to send one-off
+//! requests to a node.
 //!
 //! The rules are in [`raft_core::bootstrap`]. This file sends the requests (`GET /raft/hello`, and
 //! `POST /cluster/nodes` to be added) and reads the clock.
@@ -24,12 +24,12 @@ use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Hello, Ident
 
 /// How long a peer may take to answer, including the time to connect.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// The largest answer that is accepted. A hello may list 64 members.
+/// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
 /// How long a node waits for its peers before it warns. Most clusters form sooner.
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a member is asked to add this node, and how long it may take.
+/// How often a member is asked to add this node, and how long the member may take to answer.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(500);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,10 +37,10 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// `/health`.
 pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
 
-/// Asks the peers until it is clear which cluster this node will belong to: a new one, theirs, or
-/// one whose members call it at its `endpoints`. The caller has to store this decision. `votes`:
-/// whether the node wants to become a voter of an existing cluster. `now` must be the clock that
-/// the [`Bootstrap`] was created with.
+/// Asks the peers until it is clear which cluster this node will belong to: a new cluster, the
+/// peers' cluster, or its former cluster, whose members contact it through `endpoints`. The caller
+/// has to store this decision. `votes` says whether the node wants to become a voter of an existing
+/// cluster. `now` must be the clock that the [`Bootstrap`] was created with.
 pub async fn run(
     bootstrap: SharedBootstrap,
     endpoints: &Endpoints,
@@ -64,7 +64,7 @@ pub async fn run(
             (requests, bootstrap.deadline(), bootstrap.decision().clone(), member, me)
         };
         match &decision {
-            // While the nodes start, the reason changes many times without anything being wrong.
+            // While the nodes start, waiting is normal, so warn only after a delay.
             BootstrapDecision::Wait(reason) if next_warning <= Instant::now() => {
                 warn!("not forming yet: {reason}");
                 next_warning = Instant::now() + WARNING_INTERVAL;
@@ -86,7 +86,7 @@ pub async fn run(
             tokio::spawn(async move {
                 let asked = request_admission(&member, &me, votes, tls.as_deref()).await;
                 if let Err(why) = asked {
-                    // The channel is full if earlier refusals were not read yet: they say the same.
+                    // If the channel is full, it already holds an unread refusal.
                     let _ = refusals.try_send(why);
                 }
             });
@@ -112,14 +112,14 @@ pub async fn run(
     }
 }
 
-/// Asks a member to add this node. The error says why the member does not.
+/// Asks a member to add this node. The error says why the node was not added.
 async fn request_admission(
     member: &str,
     me: &Identity,
     votes: bool,
     tls: Option<&ClientTls>,
 ) -> Result<(), String> {
-    // With the id, the member does not add another node if `--advertise` wrongly names that one.
+    // Send our id, so that a wrong `--advertise` address cannot get a different node added.
     let id = format!("{:016x}", me.node_id.0);
     let body = serde_json::json!({ "id": id, "address": me.address, "voter": votes }).to_string();
     let (path, timeout) = ("/cluster/nodes", ADMISSION_TIMEOUT);
@@ -131,7 +131,7 @@ async fn request_admission(
     }
 }
 
-/// Why there is no answer to a request, in words for people.
+/// Why there is no answer to a request, as human-readable text.
 pub enum AskError {
     /// There was no connection, so the other node has not received the request.
     NothingSent(String),
@@ -154,7 +154,7 @@ pub struct NodeAnswer {
     pub body: Bytes,
 }
 
-/// Sends a small JSON request to the node at `host:port`, with these headers too.
+/// Sends a small JSON request to the node at `host:port`, adding `headers`. Gives up after `time`.
 pub async fn ask(
     address: &str,
     tls: Option<&ClientTls>,

@@ -53,7 +53,7 @@ pub struct ShardingState {
     epoch: watch::Sender<u64>,
     /// The current map and those before it, the newest last.
     recent_maps: Mutex<VecDeque<Arc<Ownership>>>,
-    scatters: Semaphore,
+    scatter_permits: Semaphore,
 }
 
 impl ShardingState {
@@ -72,7 +72,7 @@ impl ShardingState {
             misdirected: AtomicU64::new(0),
             epoch: watch::channel(0).0,
             recent_maps: Mutex::default(),
-            scatters: Semaphore::new(SCATTERS_MAX),
+            scatter_permits: Semaphore::new(SCATTERS_MAX),
         }
     }
 

@@ -41,7 +41,7 @@ pub async fn list(
     origin: RequestOrigin,
 ) -> Result<Listed, Failure> {
     let serving = node.wait_for_raft(deadline).await.map_err(Failure::without_outcome)?;
-    let Ok(_permit) = node.sharding.scatters.try_acquire() else {
+    let Ok(_permit) = node.sharding.scatter_permits.try_acquire() else {
         return Err(Failure::without_outcome(Reason::Busy));
     };
     let mut epochs = node.sharding.epochs();

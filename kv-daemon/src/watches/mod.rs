@@ -5,7 +5,7 @@
 //! the key. Each woken watch then reads the history itself. While there are no watches, the
 //! overhead per write is one atomic load.
 
-mod forgotten;
+mod compacted_history;
 mod interests;
 mod signal;
 
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use self::forgotten::Forgotten;
+use self::compacted_history::CompactedHistory;
 use self::interests::Interests;
 use self::signal::Signal;
 use crate::node::KvNode;
@@ -44,7 +44,7 @@ pub struct Watches {
     woken_up_to: AtomicU64,
     /// Notified when the store has changed and there are watches.
     changed: Notify,
-    forgotten: Forgotten,
+    compacted_history: CompactedHistory,
 }
 
 /// An open watch. Dropping this value ends the watch.
@@ -68,7 +68,7 @@ impl Watches {
         match notice {
             _ if self.count() == 0 => {}
             Notice::Changed => self.changed.notify_one(),
-            Notice::Compacting(store) => self.forgotten.keep(store.only_history()),
+            Notice::Compacting(store) => self.compacted_history.keep(store.only_history()),
         }
     }
 
@@ -113,7 +113,8 @@ impl OpenWatch {
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
         watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
         let events = watch.read(store).or_else(|compacted| {
-            let history = self.node.watches.forgotten.find(watch.next().revision, self.opened);
+            let history =
+                self.node.watches.compacted_history.find(watch.next().revision, self.opened);
             watch.read_view(&history.ok_or(compacted)?)
         });
         if watch.next().revision <= store.revision() {
@@ -150,7 +151,7 @@ pub async fn run(node: Arc<KvNode>) {
     node.watches.lock().wake_all();
     let mut leaderless_since = None;
     while !serving.handle.status().stopped {
-        node.watches.forgotten.drop_old();
+        node.watches.compacted_history.drop_old();
         let changed = node.watches.changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
             seen = wake_for_changes(&node, &serving.store, seen);
@@ -178,7 +179,7 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
         let interests = node.watches.lock();
         let wake = |key: &[u8]| interests.wake(key, next);
         let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
-            let history = node.watches.forgotten.find(next.revision, node.started);
+            let history = node.watches.compacted_history.find(next.revision, node.started);
             history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
         });
         match visited {

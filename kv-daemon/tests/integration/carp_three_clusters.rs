@@ -388,7 +388,7 @@ enum OtherClusters {
     Untouched,
     /// One of these clusters elected a new leader too. On an overloaded machine that can be
     /// unrelated to the kill.
-    Elected,
+    ChangedLeader,
 }
 
 #[test]
@@ -488,7 +488,7 @@ fn kill_a_leader() -> OtherClusters {
     let elected =
         |cluster: usize| cluster != victim && clusters.leader_of(cluster) != before[cluster];
     if (0..CLUSTERS.len()).any(elected) {
-        return OtherClusters::Elected;
+        return OtherClusters::ChangedLeader;
     }
     assert!(errors.is_empty(), "errors in clusters whose leader was not killed: {errors:#?}");
     OtherClusters::Untouched

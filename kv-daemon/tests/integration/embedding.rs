@@ -1,5 +1,5 @@
-//! What this package shares with programs that embed raft-core: the daemon's transport keeps the
-//! rules for all transports, and the example of a web service works.
+//! Checks that the daemon's transport passes raft-core's transport conformance test, and that the
+//! `web_counter` example works.
 
 #[path = "../../examples/web_counter.rs"]
 #[expect(dead_code, reason = "the test has no command line for `main`")]

@@ -1,5 +1,6 @@
 //! Parses the addresses in `--peers`: `host:port`, or `name=host:port`. With a name, a cluster
-//! forms only if the node there has this name (its `--id`). Host names are never resolved.
+//! forms only if the node at that address has that name (its `--id`). Host names are never
+//! resolved.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,6 +1,6 @@
-//! Whether a leader adds a node to its cluster, and as what. The leader asks the node itself who it
-//! is, at the address that was named, so nobody can be added who is not there. Also whether it
-//! removes one.
+//! The leader's checks before it adds or removes a member. Before adding a node, the leader asks
+//! that node for its identity (a `Hello`) at the given address, so only a running, reachable node
+//! can be added.
 
 use std::time::Duration;
 
@@ -9,18 +9,20 @@ use super::{Hello, NodeState, PROTOCOL};
 use crate::membership::{LearnerGoal, Member, Membership};
 use crate::types::{ClusterId, NodeId};
 
-/// A node takes the place of a member with the same address if that has been silent for this time.
-/// Only one of them can run there.
+/// How long a member must have been silent before a new node at the same address may replace it.
+/// The wait is short, because two nodes cannot listen at one address.
 const SILENT_AT_SAME_ADDRESS: Duration = Duration::from_secs(1);
-/// A node takes the place of a member with the same name, but another address, only after this
-/// time. Somebody may have given one name to two nodes by mistake, and the first one may only be
-/// paused.
+/// How long a member must have been silent before a new node with the same name, but a different
+/// address, may replace it. The wait is long, because two nodes may have been given the same name
+/// by mistake, and the existing member may only be paused.
 const SILENT_ELSEWHERE: Duration = Duration::from_secs(30);
 
-/// Decides about the node that answered with `hello`: it is to become a voter if `votes` is set,
-/// otherwise a reader. But a node with the name or address of a silent member takes the place of
-/// that member, whose disk was lost. `silent_for` says how long ago a member last answered. The
-/// error is a sentence for the operator.
+/// Decides whether the node that sent `hello` may join, and in which role: as a voter if `votes` is
+/// set, otherwise as a reader (a member that never votes). If the node has the name or address of a
+/// silent member, that member is assumed to have lost its disk, and the node replaces it.
+///
+/// `silent_for` returns the time since a member last answered the leader. The error is a message
+/// for the operator.
 pub fn admit(
     hello: &Hello,
     cluster: ClusterId,
@@ -45,15 +47,16 @@ pub fn admit(
         ));
     }
     let member = Member { name: identity.name.clone(), address: identity.address.clone() };
-    let is_same = |(id, other): &(NodeId, &Member)| {
+    let conflicts = |(id, other): &(NodeId, &Member)| {
         *id != identity.node_id
             && (other.name == member.name
                 || canonical(&other.address) == canonical(&member.address))
     };
     let goal = if votes { LearnerGoal::Voter } else { LearnerGoal::Reader };
-    // There may be two: a member that has lost its disk, and the node that is already replacing it.
-    let same = membership.members().filter(is_same);
-    let Some((old, other)) = same.min_by_key(|(id, _)| silent_for(*id)) else {
+    // Two members may match: one that has lost its disk, and the node that is already replacing it.
+    // Check the member that answered most recently.
+    let conflicting = membership.members().filter(conflicts);
+    let Some((old, other)) = conflicting.min_by_key(|(id, _)| silent_for(*id)) else {
         return Ok((member, goal));
     };
     let is_at_same_address = canonical(&other.address) == canonical(&member.address);
@@ -69,7 +72,8 @@ pub fn admit(
             silent_min.as_secs()
         ));
     }
-    // It may itself be a replacement that has lost its disk before it became a voter.
+    // `old` may be a replacement that lost its own disk before it became a voter. In that case the
+    // new node replaces the original voter.
     let lost = match membership.learners().get(&old) {
         Some(LearnerGoal::Replacement(voter)) => *voter,
         Some(LearnerGoal::Reader | LearnerGoal::Voter) | None => old,
@@ -82,15 +86,15 @@ pub fn admit(
 pub struct MissingMajority {
     /// How many voters would remain.
     pub voters: usize,
-    /// How many of them are needed to decide.
+    /// How many of the remaining voters must answer.
     pub needed: usize,
-    /// How many of them have answered.
+    /// How many of the remaining voters have answered.
     pub reached: usize,
 }
 
-/// Checks that a majority of the remaining voters has answered the leader since it was asked to
-/// remove `leaving`. For Raft, a voter that died a moment ago still counts as reachable, so without
-/// this check the cluster could lose its majority.
+/// Checks that a majority of the remaining voters has answered the leader since the request to
+/// remove `leaving` arrived. In the consensus core, a voter that died a moment ago still counts as
+/// reachable, so without this check the cluster could lose its majority.
 pub fn check_removal(
     membership: &Membership,
     leaving: NodeId,
@@ -99,7 +103,7 @@ pub fn check_removal(
     let staying: Vec<&NodeId> = membership.voters().iter().filter(|id| **id != leaving).collect();
     let majority = staying.len() / 2 + 1;
     let (staying, needed) = match staying.is_empty() {
-        // Learners take over from the last voter.
+        // The last voter is leaving. A learner must take over, so at least one has to answer.
         true => (membership.learners().keys().collect(), 1),
         false => (staying, majority),
     };
@@ -130,8 +134,8 @@ mod tests {
         }
     }
 
-    /// What a cluster of n1 (a:1) and n2 (b:1) says to a fresh node. Both have been silent for this
-    /// time.
+    /// Asks a cluster of n1 (a:1) and n2 (b:1) to admit a new node. Both members have been silent
+    /// for `silent` seconds.
     fn admit_fresh(name: &str, address: &str, silent: u64) -> Result<LearnerGoal, String> {
         let formation = formation_of(&[identity(1, "n1", "a:1"), identity(2, "n2", "b:1")]);
         let silent_for = |_| Duration::from_secs(silent);

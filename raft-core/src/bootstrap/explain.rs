@@ -1,7 +1,7 @@
 //! Explains to operators, in one sentence, why a node has not formed a cluster yet and what to do.
 //! Each function returns a reason, or `None` if that reason does not apply.
 //!
-//! Only [`obstacle`] also affects the decision: as long as there is one, no cluster forms.
+//! Only [`obstacle`] also affects the decision: no cluster forms while it returns a reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,8 +155,8 @@ fn missing_answers(bootstrap: &Bootstrap) -> Option<String> {
     })
 }
 
-/// Some nodes know another set of nodes than this one. The text lists the different sets, and the
-/// flags that would make them equal.
+/// Applies if the nodes disagree on which nodes form the cluster. The text lists the different
+/// sets, and the flags that would make them equal.
 fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
     let setting = bootstrap.wording.peers;
     let ours: BTreeSet<Identity> = bootstrap.known().into_values().collect();

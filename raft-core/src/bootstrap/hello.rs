@@ -11,7 +11,7 @@ use super::hex_id;
 /// misinterpret a message.
 pub const PROTOCOL: u32 = 3;
 
-/// Limits for what an answer may contain, because anybody can answer.
+/// Size limits for a `Hello`, which may come from an untrusted process.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
 const NODES_MAX: usize = 256;
 
@@ -21,9 +21,9 @@ pub struct Identity {
     /// The random id of its data directory.
     #[serde(with = "hex_id")]
     pub node_id: NodeId,
-    /// Its name for people (`--id`).
+    /// The node's human-readable name (`--id`).
     pub name: String,
-    /// `host:port` at which others reach it.
+    /// `host:port` at which other nodes reach this node.
     pub address: String,
 }
 
@@ -33,17 +33,17 @@ pub struct Hello {
     /// The node that answers.
     #[serde(flatten)]
     pub identity: Identity,
-    /// Whether it belongs to a cluster.
+    /// Whether the node belongs to a cluster.
     #[serde(flatten)]
     pub state: NodeState,
-    /// If it is fresh: itself, and the nodes that have answered it. Otherwise the members of its
-    /// cluster, or nobody as long as it has not read its log.
+    /// A fresh node (one without a cluster) lists itself and the nodes that have answered it. A
+    /// member lists the members of its cluster; that list is empty until it has read its log.
     pub set: Vec<Identity>,
     /// The addresses in its `--peers`. Only shown to operators, when the sets of two nodes differ.
     pub peers: Vec<String>,
     /// See [`PROTOCOL`].
     pub protocol: u32,
-    /// The program's version, for people.
+    /// The program's version, shown in messages to operators.
     pub version: String,
 }
 
@@ -51,14 +51,14 @@ pub struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum NodeState {
-    /// It belongs to no cluster.
+    /// The node belongs to no cluster yet.
     Fresh {
-        /// The id of the cluster that it would form with the nodes it knows; `None` until all have
-        /// answered.
+        /// The id of the cluster that it would form with the nodes it knows; `None` until all its
+        /// peers have answered.
         #[serde(with = "hex_id::option", default)]
         digest: Option<ClusterId>,
     },
-    /// It belongs to this cluster, and has stored that on disk.
+    /// The node belongs to a cluster, and has stored the cluster id on disk.
     Formed {
         /// The cluster.
         #[serde(with = "hex_id")]

@@ -7,7 +7,7 @@ use crate::types::{ClusterId, NodeId};
 
 /// An id made of 64 bits.
 pub trait HexId: Copy {
-    /// Its bits.
+    /// The id as an integer.
     fn bits(self) -> u64;
     /// The id with these bits.
     fn of_bits(bits: u64) -> Self;
@@ -55,11 +55,11 @@ where
     Ok(T::of_bits(bits))
 }
 
-/// The same for an id that may be missing.
+/// Serializes an `Option<ClusterId>` as hex digits, for `#[serde(with = "hex_id::option")]`.
 pub mod option {
     use super::{ClusterId, Deserialize, Deserializer, Error, Serializer};
 
-    /// Writes the id, or nothing.
+    /// Writes the id, or `None`.
     pub fn serialize<S: Serializer>(id: &Option<ClusterId>, to: S) -> Result<S::Ok, S::Error> {
         match id {
             Some(id) => super::serialize(id, to),

@@ -11,13 +11,13 @@
 //!
 //! Every node then writes the same membership to its log, as entry 1 of term 1, and after that the
 //! cluster id. From then on only the log determines the membership. At a restart `--peers` is only
-//! compared with it ([`check_restart`]).
+//! compared with that membership ([`check_restart`]).
 //!
-//! Nothing here uses a socket, a clock or a file: the caller sends the questions and writes the
-//! result ([`node::form`](crate::node::form)). kv-daemon is such a caller, and so is
+//! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
+//! the result ([`node::form`](crate::node::form)). kv-daemon is such a caller, and so is
 //! [`Node::open_member`](crate::node::Node::open_member), which is all that most programs need. The
-//! comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); the texts for operators
-//! follow a [`Wording`].
+//! comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); a [`Wording`] sets the
+//! option names used in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the
@@ -47,7 +47,7 @@ use twox_hash::XxHash64;
 use crate::membership::{Member, Membership};
 use crate::types::ClusterId;
 
-/// The cluster that these nodes form: all of them are voters. Their order does not matter.
+/// Returns the cluster that the nodes in `set` form, all as voters. Their order does not matter.
 pub fn formation_of(set: &[Identity]) -> Formation {
     let membership = Membership::of_voters(set.iter().cloned().map(|identity| {
         (identity.node_id, Member { name: identity.name, address: identity.address })
@@ -56,8 +56,8 @@ pub fn formation_of(set: &[Identity]) -> Formation {
     Formation { membership, cluster }
 }
 
-/// The members as a member lists them in its [`Hello`]. Pass the *committed* membership: a node that
-/// finds itself in this list joins the cluster for good.
+/// Returns the member list for a [`Hello`]. Pass the *committed* membership: a node that sees
+/// itself listed joins the cluster permanently, so that membership must never be rolled back.
 pub fn identities_of(membership: &Membership) -> Vec<Identity> {
     let identity = |(node_id, member): (_, &Member)| Identity {
         node_id,

@@ -9,15 +9,15 @@ use crate::membership::Membership;
 /// What the caller of [`check_restart`] has to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestartCheck {
-    /// Log this: `--peers` differs from the membership, and is ignored.
+    /// A warning to log if `--peers` or `--join` does not match the stored membership.
     pub warning: Option<String>,
-    /// This node's new address: the membership still has another one, and has to be changed.
+    /// This node's new address, if the membership still lists an old address and must be updated.
     pub new_address: Option<String>,
 }
 
 /// Compares the flags of a restarting node with the newest membership on its disk. An empty
-/// membership (the log contains none yet) matches all flags. So does one without this node, because
-/// it may be uncommitted; that shows only when the node runs.
+/// membership (the log contains none yet) matches all flags. So does a membership without this
+/// node: it may be uncommitted, which the node can find out only once it is running.
 pub fn check_restart(
     me: &Identity,
     peers: &[PeerSpec],
@@ -33,8 +33,8 @@ pub fn check_restart(
     RestartCheck { warning, new_address }
 }
 
-/// A warning if no member is at an address of `--join`: a node that has data cannot join another
-/// cluster.
+/// A warning if none of the `--join` addresses belongs to a member: a node that has data cannot
+/// join another cluster.
 fn elsewhere(join: &[PeerSpec], membership: &Membership, setting: &str) -> Option<String> {
     let is_member = |peer: &PeerSpec| {
         membership

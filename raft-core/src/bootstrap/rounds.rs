@@ -1,16 +1,17 @@
-//! Fresh nodes ask each other in rounds until they agree on the set of nodes; see the top of
-//! `bootstrap/mod.rs`. The caller sends the questions, passes in the time, and writes the decision
-//! to disk.
+//! Fresh nodes (nodes without a cluster) ask each other "who are you?" in rounds, until they agree
+//! on the set of nodes; see the top of `bootstrap/mod.rs`. The caller sends the questions, passes
+//! in the time, and writes the decision to disk.
 //!
 //! If a node finds that its peers belong to a cluster already, it asks to be added to that cluster
 //! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if a member has
-//! its name or address: then it is that member, and has lost its disk. It joins once it is on the
-//! list of members that a peer returns.
+//! its name or address: in that case the node is that member, restarted after losing its disk. It
+//! joins once it is on the list of members that a peer returns.
 //!
 //! Several members may lose their disks together. They must not form a new cluster beside the
-//! living one. So for a while a node agrees to none, because a member of its old cluster may call
-//! it ([`Bootstrap::called_by`]). A node whose data is damaged knows that it had a cluster, and
-//! never forms one ([`Bootstrap::replacing_damaged_dir`]).
+//! existing one. So a fresh node waits for a while before it agrees to form a cluster, which gives
+//! the members of its old cluster time to contact it ([`Bootstrap::called_by`]). A node whose data
+//! is damaged knows that it had a cluster, and never forms one
+//! ([`Bootstrap::replacing_damaged_dir`]).
 //!
 //! **At most one cluster can form.** A node decides only when every other member has confirmed its
 //! set, in answer to a question that was sent after the set had last changed. After the decision
@@ -34,7 +35,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
 /// How long a fresh node should listen for calls of an existing cluster before it forms a new one.
-/// Within this time the members have missed their leader, and have called every silent member.
+/// This is long enough for the members of an existing cluster to notice that their leader is gone,
+/// and to contact every silent member.
 pub fn listen_time(election_timeout_min: Duration) -> Duration {
     election_timeout_min.saturating_mul(2).saturating_add(Duration::from_millis(700))
 }
@@ -48,7 +50,8 @@ pub struct Bootstrap {
     /// Whether it forms a cluster of one if it knows no peer.
     may_form_alone: bool,
     pub(super) wording: Wording,
-    /// Until then it does not agree to form a cluster, because an existing one may call it.
+    /// The node does not agree to form a cluster before this time, because a member of an existing
+    /// cluster may still contact it.
     listens_until: Time,
     /// The damaged data directory of the member whose place this node takes.
     pub(super) damaged: Option<String>,
@@ -64,9 +67,9 @@ pub struct Bootstrap {
     decision: BootstrapDecision,
     /// When the decision, including the reason to wait, last changed.
     unchanged_since: Time,
-    /// Why the cluster has not added this node yet, in its own words.
+    /// The reason that the cluster gave for not adding this node yet.
     pub(super) refusal: Option<String>,
-    /// How often it was not added. The next request goes to another member.
+    /// The number of refused join requests. After each refusal, the next member is asked.
     refusals: usize,
 }
 
@@ -116,16 +119,17 @@ pub enum BootstrapDecision {
     Wait(String),
     /// All nodes agree. Write and sync the membership, then the cluster id.
     Form(Formation),
-    /// A peer has already formed exactly this cluster. Write the same.
+    /// A peer has already formed exactly this cluster. Write it to disk as for `Form`.
     Adopt(Formation),
     /// This existing cluster has added this node. Write its id; the log comes from the leader.
     Join(ClusterId),
 }
 
 impl Bootstrap {
-    /// Starts to form a cluster with these peers, or to join theirs. For the time `listen` it
-    /// agrees to no new cluster, so that members of an existing one can call it; they call a silent
-    /// member about every second. `version` is that of the program, for messages.
+    /// Starts to form a cluster with `peers`, or to join their cluster. For the duration `listen`,
+    /// the node does not agree to form a new cluster, so that members of an existing cluster have
+    /// time to contact it; they contact a silent member about every second. `version` is the
+    /// program's version, used in messages.
     pub fn new(
         me: Identity,
         peers: Vec<PeerSpec>,
@@ -154,7 +158,7 @@ impl Bootstrap {
         Bootstrap { damaged: Some(damaged), listens_until: Time::NEVER, ..self }
     }
 
-    /// Uses these names in its reasons to wait, instead of [`Wording::FLAGS`].
+    /// Uses the option names of `wording` in the `Wait` messages, instead of [`Wording::FLAGS`].
     pub fn with_wording(self, wording: Wording) -> Bootstrap {
         Bootstrap { wording, ..self }
     }
@@ -240,8 +244,8 @@ impl Bootstrap {
         self.decide(now);
     }
 
-    /// A member of an existing cluster expects another member at the address of this node. So this
-    /// node was that member, and has lost its disk.
+    /// Reports that `member`, which belongs to an existing cluster, has contacted this node and
+    /// expects a member at this address. This means that this node was a member and lost its disk.
     pub fn called_by(&mut self, now: Time, member: PeerSpec) {
         let is_new = self.peers.iter().all(|peer| peer.spec.address != member.address);
         if is_new && self.peers.len() < MEMBERS_MAX {
@@ -270,8 +274,8 @@ impl Bootstrap {
                     && canonical(&hello.identity.address) == canonical(address)
             })
         };
-        // The members that answered may have stopped or been removed since, so those that they know
-        // are asked too.
+        // The members that answered may have stopped or been removed since, so the members that
+        // they list are asked too.
         let members: BTreeSet<&str> = of_members
             .flat_map(|hello| hello.set.iter().chain([&hello.identity]))
             .map(|member| member.address.as_str())
@@ -284,7 +288,7 @@ impl Bootstrap {
         may_ask.then(|| members.iter().copied().nth(self.refusals % members.len())).flatten()
     }
 
-    /// The member that was asked has not added this node yet, and said why.
+    /// Reports that the member from `member_to_ask` has not added this node, for the reason `why`.
     pub fn not_admitted(&mut self, now: Time, why: String) {
         self.refusal = Some(why);
         self.refusals += 1;
@@ -314,7 +318,7 @@ impl Bootstrap {
         self.unchanged_since
     }
 
-    /// What this node answers to others that ask, until the decision is durable.
+    /// This node's answer to hello requests. Use it until the decision is stored on disk.
     pub fn hello(&self) -> Hello {
         Hello {
             identity: self.me.clone(),

@@ -1,20 +1,20 @@
-//! What the texts for operators call the settings of a node: flags in kv-daemon, and fields of
-//! [`MemberOptions`](crate::node::MemberOptions) in a program that embeds the library.
+//! The names that messages to operators use for a node's settings: flags in kv-daemon, and fields
+//! of [`MemberOptions`](crate::node::MemberOptions) in a program that embeds the library.
 
 use super::Identity;
 
 /// The names of settings and remedies in texts for operators.
 #[derive(Clone, Copy, Debug)]
 pub struct Wording {
-    /// The list of the nodes that form a cluster.
+    /// The setting that lists the nodes that form a cluster.
     pub(super) peers: &'static str,
-    /// The list of the members that a node asks to add it.
+    /// The setting that lists the members to contact in order to join.
     pub(super) join: &'static str,
-    /// The name of a node.
+    /// The setting for a node's name.
     pub(super) name: &'static str,
-    /// How a cluster is recovered that has lost its majority.
+    /// The command or function that recovers a cluster after the loss of its majority.
     pub(super) recover: &'static str,
-    /// How to add a node to the cluster that has a member at this address.
+    /// Builds the instructions for adding a node, given that node and a member's address.
     pub(super) add: fn(&Identity, &str) -> String,
 }
 

@@ -6,10 +6,10 @@
 //! allocations of up to [`HEAD_BYTES_MAX`]. This module does not access files or sockets.
 //!
 //! bincode is used in its simplest form: little-endian integers of fixed width; lengths are u64,
-//! enum variants are u32 in the order of their declaration, an option is one byte and the value. A
-//! value has at most [`HEAD_BYTES_MAX`] bytes. Payloads are not encoded: their bytes follow the
-//! encoded part (the *head*) unchanged, so that log, network and state machine can share one
-//! buffer.
+//! enum variants are u32 in the order of their declaration, and an option is a tag byte followed by
+//! its content. The part that bincode encodes (the *head*) has at most [`HEAD_BYTES_MAX`] bytes.
+//! Commands bypass bincode: their bytes follow the head unchanged, so that log, network and state
+//! machine can share one buffer.
 //!
 //! ```text
 //! payload of an entry     kind u8 | bytes
@@ -34,7 +34,7 @@ use crate::state_machine::Malformed;
 use crate::types::{Index, LogPosition, Payload, Term};
 use crate::write::SnapshotMeta;
 
-/// The maximum length of a value that bincode encodes: heads and memberships, never payloads.
+/// The maximum length of a value that bincode encodes: heads and memberships, never commands.
 pub const HEAD_BYTES_MAX: usize = 16 << 20;
 
 /// The capacity to reserve for a head. Most heads fit: a heartbeat's head has 68 bytes.

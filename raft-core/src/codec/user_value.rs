@@ -1,5 +1,6 @@
-//! Encodes the commands and states of a [`TypedState`](crate::typed::TypedState). Their types are not
-//! ours, so encoding may fail, and they may be much larger than a head.
+//! Encodes the commands and states of a [`TypedState`](crate::typed::TypedState). The library's
+//! user defines these types, so encoding may fail, and the values may be much larger than the
+//! message headers that the rest of `codec` encodes.
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use serde::Serialize;
@@ -7,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::state_machine::Malformed;
 
-/// Without a limit, a wrong length in the bytes would be allocated, and end the process.
+/// Without a limit, a corrupt length field could cause a huge allocation and abort the process.
 const BYTES_MAX: usize = i32::MAX as usize;
 
 const CONFIG: Configuration<LittleEndian, Fixint, Limit<BYTES_MAX>> =

@@ -81,7 +81,7 @@ impl Raft {
         // to operators.
         let is_first = !matches!(before, Role::PreCandidate(_));
         let common = &mut self.common;
-        common.report(is_first, |c| match lost {
+        common.note_if_important(is_first, |c| match lost {
             Some(leader) => format!("no message from {leader} -> pre-vote? last {}", c.last()),
             None => format!("no leader known -> pre-vote? last {}", c.last()),
         });
@@ -179,7 +179,7 @@ impl Raft {
         let campaign = Campaign::new(common);
         let before = mem::replace(&mut self.role, Role::Candidate(campaign));
         let common = &mut self.common;
-        common.report(true, |c| {
+        common.note_important(|c| {
             let asked = if transfer { ", asked by the leader" } else { "" };
             format!("campaigns, last {}{asked}", c.last())
         });
@@ -241,7 +241,7 @@ impl Raft {
         }
         let voters: Vec<String> =
             campaign.votes.iter().filter(|(_, yes)| **yes).map(|(id, _)| id.to_string()).collect();
-        common.report(true, |c| {
+        common.note_important(|c| {
             let by = if voters.is_empty() { String::from("itself") } else { voters.join(" ") };
             format!("leads, elected by {by}, last {}", c.last())
         });

@@ -179,8 +179,8 @@ pub enum TransferFailure {
 /// A change of the membership. Repeating a change is harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner. Unless `goal` is `Reader`, the learner automatically becomes a
-    /// voter when it has caught up.
+    /// Adds a node as a learner. If its `goal` is to vote or to replace a voter, it becomes a voter
+    /// by itself when it has caught up. A cluster of one waits until two learners have caught up.
     Add {
         /// The node.
         id: NodeId,
@@ -232,7 +232,7 @@ pub enum MembershipRefusal {
         /// The largest number allowed.
         members_max: usize,
     },
-    /// The last voter cannot be removed.
+    /// The last voter cannot be removed unless a learner is ready to take its place.
     LastVoter,
     /// Too few of the remaining voters are reachable to form a quorum.
     NoQuorum {
@@ -325,14 +325,15 @@ pub struct PeerStatus {
     pub inflight_bytes: u64,
     /// `probe`, `replicate` or `snapshot`.
     pub state: &'static str,
-    /// When the follower last answered in time; before its first answer, when this leader began to
-    /// send to it.
+    /// The time of the follower's last answer, not counting answers that took an election timeout
+    /// or longer. Until the first answer, this is the time at which this leader began to send.
     pub contact: Option<Time>,
 }
 
 impl Status {
     /// The time since a member last answered this leader or, if it never has, since the leader
-    /// began to send to it. `Duration::MAX` if this node does not lead, or there is no such member.
+    /// began to send to it. Zero for this node itself. For other ids it is `Duration::MAX` if this
+    /// node does not lead, or if there is no such member.
     pub fn silent_for(&self, id: NodeId, now: Time) -> Duration {
         if id == self.id {
             return Duration::ZERO;

@@ -93,7 +93,7 @@ impl Raft {
         }
         if let Some(fault) = protocol_violation(common, follower, prev, &entries) {
             common.dropped += 1;
-            return common.report(true, |_| format!("append from {from} dropped: {fault}"));
+            return common.note_important(|_| format!("append from {from} dropped: {fault}"));
         }
         let committed = common.log.committed();
         if committed < prev.index && !common.log.holds(prev) {

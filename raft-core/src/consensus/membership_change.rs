@@ -199,7 +199,7 @@ impl Raft {
             return;
         }
         if !membership.voters().contains(&common.config.id) {
-            common.report(true, |_| String::from("is no longer a voter -> hands over"));
+            common.note_important(|_| String::from("is no longer a voter -> hands over"));
             // If nobody takes over in time, this node steps down; see `expire_transfer`.
             let _ = self.transfer(None, false);
             return;
@@ -233,7 +233,8 @@ impl Raft {
         self.common.removed_at = self.common.removed_at.max(Some(at));
         if !was_known && self.common.is_removed() {
             let term = self.common.hard_state.term;
-            self.common.report(true, |_| format!("is no longer a member as of {at}, says {from}"));
+            self.common
+                .note_important(|_| format!("is no longer a member as of {at}, says {from}"));
             if !matches!(self.role, Role::Follower(_)) {
                 self.become_follower(term, None, "it is not a member");
             }
@@ -245,7 +246,7 @@ impl Common {
     /// Appends a membership. It is in force from now on.
     fn append_membership(&mut self, membership: Membership) -> LogPosition {
         let position = LogPosition::new(self.last().index.next(), self.hard_state.term);
-        self.report(true, |_| format!("changes the membership: {position} {membership}"));
+        self.note_important(|_| format!("changes the membership: {position} {membership}"));
         self.log.append(Entry { position, payload: Payload::Membership(membership) });
         position
     }

@@ -231,7 +231,7 @@ impl Raft {
     }
 
     /// The term in which this node leads, if it does and has committed an entry of that term.
-    pub fn leads_in(&self) -> Option<Term> {
+    pub fn leader_term(&self) -> Option<Term> {
         match &self.role {
             Role::Leader(leader) if leader.ready(&self.common.log) => Some(self.term()),
             _ => None,
@@ -463,7 +463,8 @@ impl Raft {
             None => String::from("follower"),
         };
         let is_important = was != RoleName::Follower || leader.is_some();
-        self.common.report(is_important, |_| format!("{} -> {heading}: {why}", was.as_str()));
+        self.common
+            .note_if_important(is_important, |_| format!("{} -> {heading}: {why}", was.as_str()));
         self.end_role(before);
         if let (Some(leader), Some(_)) = (leader, self.common.transfer_deadline) {
             self.common.transfer_deadline = None;
@@ -514,7 +515,7 @@ impl Raft {
                 self.common.leader_contact = None;
                 let soon = self.common.now + wait;
                 follower.election_deadline = follower.election_deadline.min(soon);
-                self.common.report(true, |_| format!("the process of leader {peer} has ended"));
+                self.common.note_important(|_| format!("the process of leader {peer} has ended"));
             }
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
             // The messages in flight to the peer are lost.
@@ -595,11 +596,20 @@ impl Common {
 
     /// Logs a decision, if tracing is on.
     pub(crate) fn note(&mut self, text: impl FnOnce(&Common) -> String) {
-        self.report(false, text);
+        self.note_if_important(false, text);
     }
 
-    /// Logs something, if it is important or tracing is on.
-    pub(crate) fn report(&mut self, important: bool, text: impl FnOnce(&Common) -> String) {
+    /// Logs a decision that operators should see, even if tracing is off.
+    pub(crate) fn note_important(&mut self, text: impl FnOnce(&Common) -> String) {
+        self.note_if_important(true, text);
+    }
+
+    /// Logs a decision, if it is important or tracing is on.
+    pub(crate) fn note_if_important(
+        &mut self,
+        important: bool,
+        text: impl FnOnce(&Common) -> String,
+    ) {
         if important || self.tracing {
             let text = format!("{}@{} {}", self.config.id, self.hard_state.term, text(self));
             self.out.effects.notes.push(Note { important, text });

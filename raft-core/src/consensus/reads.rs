@@ -240,8 +240,8 @@ impl Raft {
             return;
         }
         if let (Some(leader), Some(in_flight)) = (follower.leader, &mut follower.reads.in_flight) {
-            let copy = common.request(leader, Body::ReadIndex);
-            in_flight.ids = *in_flight.ids.start()..=copy;
+            let retry_id = common.request(leader, Body::ReadIndex);
+            in_flight.ids = *in_flight.ids.start()..=retry_id;
             in_flight.sent_at = common.now;
         }
     }

@@ -228,7 +228,7 @@ impl Raft {
                     _ => min,
                 };
                 common.log.compact(meta, retained_bytes);
-                common.report(true, |c| {
+                common.note_important(|c| {
                     format!("snapshot {at} -> the log begins after {}", c.log.start())
                 });
             }
@@ -255,7 +255,7 @@ impl Raft {
         common.snapshots.marking.clear();
         common.snapshots.restoring = Some(at);
         common.out.effects.restore = Some(meta);
-        common.report(true, |_| format!("installed snapshot {at}"));
+        common.note_important(|_| format!("installed snapshot {at}"));
         if let Role::Follower(follower) = &mut self.role {
             follower.verified = follower.verified.max(at.index);
         }
@@ -268,8 +268,9 @@ impl Raft {
         if let Some(IncomingSnapshot { unsynced: Some(last_chunk), .. }) =
             self.stop_receiving(position)
         {
-            self.common
-                .report(true, |_| format!("received snapshot {position} is damaged -> ask again"));
+            self.common.note_important(|_| {
+                format!("received snapshot {position} is damaged -> ask again")
+            });
             self.common.answer_chunk(&last_chunk, position, Some(0));
         }
     }
@@ -279,7 +280,7 @@ impl Raft {
     pub(crate) fn no_space_for_snapshot(&mut self, position: LogPosition) {
         if self.stop_receiving(position).is_some() {
             self.common.snapshots.no_space_until = self.common.now + NO_SPACE_PAUSE;
-            self.common.report(true, |_| {
+            self.common.note_important(|_| {
                 format!("the disk has no room for snapshot {position} -> wait {NO_SPACE_PAUSE:?}")
             });
         }
@@ -398,14 +399,14 @@ impl Raft {
                 // chunk had been lost, instead of reading it again and again.
                 common.snapshots.unreadable = Some(meta.position);
                 sending.sent(common.message_id, common.now);
-                common.report(true, |_| {
+                common.note_important(|_| {
                     format!("snapshot {} cannot be read -> {to} has to wait", meta.position)
                 });
             }
             None => {
                 // The snapshot was removed in the meantime: send the newest snapshot instead.
                 let newest = common.log.snapshot().clone();
-                common.report(true, |_| {
+                common.note_important(|_| {
                     format!(
                         "snapshot {} was removed -> {to} gets {}",
                         meta.position, newest.position

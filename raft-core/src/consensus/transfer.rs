@@ -55,7 +55,7 @@ impl Raft {
         let Some(to) = to.filter(|to| *to != common.config.id) else {
             return Err(TransferFailure::NoSuchVoter);
         };
-        common.report(true, |_| format!("transfers leadership to {to}"));
+        common.note_important(|_| format!("transfers leadership to {to}"));
         let until = common.now + common.config.election_timeout_min;
         leader.transfer = Some(Transfer { to, until, requested });
         self.continue_transfer();
@@ -87,7 +87,8 @@ impl Raft {
             let term = common.hard_state.term;
             return self.become_follower(term, None, "it is no longer a voter");
         }
-        common.report(true, |_| format!("{} has not taken over -> continue to lead", transfer.to));
+        common
+            .note_important(|_| format!("{} has not taken over -> continue to lead", transfer.to));
     }
 
     /// The leader asks us to start an election at once, without a pre-vote.
@@ -95,9 +96,9 @@ impl Raft {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
         // Ignore the message unless our log ends with exactly the entry `last`. A delayed message
         // names an older entry, and must not start an election (pitfall 55).
-        let held = common.last() == last;
+        let ends_at_last = common.last() == last;
         let is_ready = common.may_campaign() && !common.snapshots.installing();
-        if follower.leader == Some(from) && held && is_ready {
+        if follower.leader == Some(from) && ends_at_last && is_ready {
             self.start_election(true);
         } else {
             common.note(|c| {

@@ -26,7 +26,7 @@ pub enum OpenError {
     Storage(StorageError),
     /// The directory belongs to no cluster yet: [`form`](super::form) one, or join.
     NotFormed,
-    /// The directory belongs to this cluster already, and can never belong to another.
+    /// The directory already belongs to the cluster with this id, and can never join another.
     AlreadyFormed(ClusterId),
     /// The directory belongs to a cluster of several nodes, so the node needs a transport.
     NotAlone(Membership),
@@ -46,13 +46,13 @@ pub enum OpenError {
 /// Why a submitted command has no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SubmitError {
-    /// It was not applied, and never will be. It is safe to submit it again.
+    /// The command was not applied, and never will be. It is safe to submit it again.
     NotApplied(ProposalRefusal),
-    /// It was not applied, because it cannot be encoded, or not decoded again.
+    /// The command was not applied, because encoding it, or decoding the result, failed.
     Invalid(Malformed),
-    /// It may have been applied, or may still be; the text says why this node cannot know. If it is
-    /// submitted again, it may be applied twice. To make that harmless, give each command an id, and
-    /// let the state remember the ids that it has applied.
+    /// The command may have been applied, or may be applied later; the text says why this node
+    /// cannot know. If it is submitted again, it may be applied twice. To make that harmless, give
+    /// each command an id, and let the state remember the ids that it has applied.
     Unknown(String),
 }
 
@@ -60,8 +60,8 @@ pub enum SubmitError {
 /// harm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemoveError {
-    /// The leader refused, for example because too few voters would be left that answer. The text
-    /// says why.
+    /// The leader refused, for example because too few of the remaining voters are reachable. The
+    /// text says why.
     Refused(String),
     /// No leader has confirmed the removal in time. It may still happen.
     Unknown(String),
@@ -76,7 +76,7 @@ impl From<StorageError> for OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // The texts of these three name the flags of kv-daemon.
+            // Reword these three storage errors: their own texts name the flags of kv-daemon.
             OpenError::Storage(error @ StorageError::Damage { .. }) => write!(
                 f,
                 "{}. Nothing was changed. If a majority of the members has its data, move this \

@@ -1,4 +1,4 @@
-//! Makes a fresh data directory part of a cluster. Which cluster that is, is decided in `bootstrap`.
+//! Makes a fresh data directory part of a cluster. `bootstrap` decides which cluster.
 
 use std::sync::Arc;
 
@@ -27,13 +27,14 @@ pub fn store_decision(
 }
 
 /// Makes a fresh data directory part of the new cluster with this `membership`: writes the
-/// membership into a new log, as entry `1@1`, and syncs it; then writes the cluster id into META
-/// and syncs that. Every member does the same with the same membership. If the process dies in
-/// between, the directory is still fresh.
+/// membership into a new log, as entry 1 of term 1, and syncs it; then writes the cluster id into
+/// the directory's `META` file and syncs that file. Every member does the same with the same
+/// membership. If the process dies between the two writes, the directory is still fresh.
 ///
-/// The ids must be the random ones of the directories. With fixed ids, a node that has lost its disk
-/// would vote again under its old id, and acknowledged writes could be lost.
-/// [`Node::open_member`](super::Node::open_member) takes care of this.
+/// The node ids in `membership` must be the random ids stored in the members' data directories.
+/// With fixed ids, a node that has lost its disk would vote again under its old id, and
+/// acknowledged writes could be lost. [`Node::open_member`](super::Node::open_member) takes care of
+/// this.
 ///
 /// # Errors
 /// When the node of this directory is not in the membership, or belongs to a cluster already.
@@ -51,8 +52,8 @@ pub fn form(
 }
 
 /// Makes a fresh data directory part of an existing cluster, with an empty log: writes the cluster
-/// id into a new log, and then into META. The node gets everything else from the leader. Until then
-/// it may vote, but not campaign.
+/// id into a new log, and then into the directory's `META` file. The node gets everything else from
+/// the leader. Until then it may vote, but not campaign.
 ///
 /// # Errors
 /// When the directory belongs to a cluster already.
@@ -78,7 +79,7 @@ fn create_log(
     Ok(dir.form(cluster)?)
 }
 
-/// Refuses unless the node of this directory can form a cluster with this membership.
+/// Returns an error unless the node of this directory can form a cluster with this membership.
 pub(super) fn check_can_form(
     dir: &DataDir,
     membership: &Membership,

@@ -1,4 +1,4 @@
-//! Runs a replica on threads (layer 4).
+//! Runs a replica (the consensus core and your state machine) on threads.
 //!
 //! | thread | does | ends after |
 //! |---|---|---|
@@ -10,19 +10,20 @@
 //! | `submit` | takes submitted commands to the leader | the raft thread |
 //! | `member` | calls silent members, records new addresses; only after [`Node::open_member`] | the raft thread |
 //!
-//! **Which thread steps, writes and wakes.** On an idle machine the latency of a request depends on
-//! how many threads are woken one after the other, so there are as few as the protocol allows. The
-//! thread that delivers an event (a message, the end of a sync) runs the step loop itself if it is
-//! idle (`step_loop.rs`). One run is called a *pass*, and never waits for anything. If another
-//! thread is in a pass, the raft thread handles the event afterwards. A pass sends to the followers
-//! before the local log is written, because the network takes longer. The same thread then *writes
-//! and syncs* the log if it may wait for the disk ([`Handle::receive_and_sync`]). Otherwise it
+//! **Which thread does the work.** On an idle machine the latency of a request depends on how many
+//! threads are woken one after the other, so the node wakes as few as the protocol allows. The
+//! thread that delivers an event (a message, the end of a sync) runs the step loop (`step_loop.rs`)
+//! itself if no other thread is running it. One run, called a *pass*, feeds the waiting events to
+//! the replica and dispatches the resulting work. A pass never blocks. If another thread is in a
+//! pass, the raft thread handles the event afterwards. A pass sends to the followers before the
+//! local log is written, because the network takes longer. The same thread then *writes and syncs*
+//! the log if it is allowed to block on the disk ([`Handle::receive_and_sync`]). Otherwise it
 //! *wakes* the WAL thread, as the last thing it does. No thread is woken while the waking thread
 //! holds a lock that the woken one needs.
 //!
-//! Nothing is decided here, and every queue is bounded. If a thread fails or a pass panics, the
-//! node ends: everybody who waits gets an answer, listeners get [`NodeEvent::Failed`], and nothing
-//! is acknowledged any more.
+//! This module makes no Raft decisions, and every queue is bounded. If a thread fails or a pass
+//! panics, the node ends: every waiting caller gets an answer, listeners get [`NodeEvent::Failed`],
+//! and nothing is acknowledged any more.
 //!
 //! [`Node`] starts and stops the threads, [`Handle`] is what the rest of the program uses, and a
 //! [`Ticket`] delivers an answer.
@@ -68,8 +69,8 @@ pub use status::NodeStatus;
 pub use submission::{Stage, Submission};
 pub use ticket::Ticket;
 
-/// Takes a lock, even if a thread panicked while it held it: no lock here is held across a call
-/// that could leave its contents half changed.
+/// Takes a lock, even if a thread panicked while it held it: the node holds no lock across a
+/// call that could leave its contents half changed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

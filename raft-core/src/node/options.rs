@@ -13,27 +13,28 @@ use crate::types::NodeId;
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     /// The core's settings: timeouts, sizes, when to take snapshots. Leave `id` at 0: a node has the
-    /// random id of its directory, and any other is refused. `seed` is mixed with new random bits
-    /// at each start.
+    /// random id of its directory, and a different id is rejected. `seed` is mixed with new random
+    /// bits at each start.
     pub config: Config,
     /// The log's settings. `seed` is mixed with new random bits at each start.
     pub storage: StorageOptions,
     /// How long [`submit`](super::Handle::submit) and [`read`](super::Handle::read) try before they
-    /// give up. Default 10 s. Shorter: requests fail during an election. Longer: callers wait longer
-    /// while there is no majority.
+    /// give up. Default 10 s. With a shorter timeout, requests may fail during an election. With a
+    /// longer timeout, callers wait longer while there is no majority.
     pub request_timeout: Duration,
-    /// How many events may wait for a pass.
+    /// How many messages, proposals and reads may be queued for the node to process.
     pub inbox: InboxLimits,
-    /// The maximum number of proposals that may wait for an answer, and also of reads. Default
-    /// 131,072. Fewer: requests are refused sooner. More: more memory while no quorum answers.
+    /// The maximum number of proposals that may wait for an answer, and, separately, of waiting
+    /// reads. Default 131,072. A lower limit refuses requests sooner. A higher limit uses more
+    /// memory while no majority answers.
     pub waiting_max: usize,
     /// A sync slower than this is logged and counted. Default 100 ms.
     pub slow_sync: Duration,
-    /// Whether a thread that proposes or reads may run the pass itself if there is no other
-    /// request, instead of waking another thread for it. Default `false`. This makes a single
-    /// client faster. But the state machine, and functions and wakers of other clients, then run
-    /// within [`propose`](super::Handle::propose) and [`read`](super::Handle::read): a caller that holds a lock
-    /// which one of them needs deadlocks.
+    /// Whether a thread that proposes or reads may run the node's event loop itself if there is no
+    /// other request, instead of waking another thread for it. Default `false`. This makes a single
+    /// client faster. But the state machine, and other clients' callbacks and wakers, then run
+    /// within [`propose`](super::Handle::propose) and [`read`](super::Handle::read): the caller
+    /// deadlocks if it holds a lock that this code needs.
     pub step_on_caller: bool,
 }
 
@@ -74,7 +75,7 @@ impl NodeOptions {
     }
 }
 
-/// Refuses sizes with which no log can be written.
+/// Rejects invalid log segment sizes.
 pub(super) fn check_storage(options: &StorageOptions) -> Result<(), OpenError> {
     let (first, max) = (options.segment_bytes_first, options.segment_bytes_max);
     if 16 << 10 <= first && first <= max && first % 4096 == 0 && max % 4096 == 0 {

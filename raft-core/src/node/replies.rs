@@ -1,6 +1,7 @@
-//! Keeps the replies of the state machine until the end of a pass. A replica would give a reply only
-//! to a proposal of its own node, but a command that was submitted at a follower is answered there
-//! too, with the reply of the follower's state machine.
+//! Keeps the replies of the state machine until the end of a pass (one round of processing the
+//! node's waiting events). `Replica` alone returns replies only for commands proposed on this node.
+//! But a command submitted at a follower is proposed on the leader, and must still be answered with
+//! the reply of the follower's own state machine.
 
 use std::cell::RefCell;
 
@@ -10,13 +11,13 @@ use crate::proposals::{Outcome, UnknownCause};
 use crate::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
-/// The state machine as the replica of a node sees it.
+/// Wraps the user's state machine: stores each reply, and returns `()` to the replica.
 pub(crate) struct KeepReplies<S: StateMachine> {
     inner: S,
     replies: RefCell<Vec<(LogPosition, Option<S::Reply>)>>,
 }
 
-/// The replies of one pass, in the order of the log; `None` once one was taken.
+/// The replies of one pass, in the order of the log; a reply becomes `None` once it is taken.
 pub(crate) struct Replies<R>(Vec<(LogPosition, Option<R>)>);
 
 impl<S: StateMachine> KeepReplies<S> {

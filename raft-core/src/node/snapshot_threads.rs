@@ -36,14 +36,14 @@ pub(crate) fn write<S: StateMachine>(
     match write_file(snapshots, throttle, job) {
         Ok(Some(meta)) => {
             shared.counters.snapshots_taken.add(1);
-            shared.submit([Input::SnapshotWritten(meta)]);
+            shared.report_results([Input::SnapshotWritten(meta)]);
         }
         Ok(None) => {}
         Err(error) => {
             let why = error.without_advice();
             log::warn!("snapshot {position} could not be written: {why}");
             shared.counters.snapshots_failed.add(1);
-            shared.submit([Input::SnapshotFailed(why)]);
+            shared.report_results([Input::SnapshotFailed(why)]);
         }
     }
 }
@@ -80,7 +80,7 @@ pub(crate) fn read<S: StateMachine>(
     pieces: &mut PieceReader,
     job: SnapshotReadJob,
 ) {
-    shared.submit([match job {
+    shared.report_results([match job {
         SnapshotReadJob::Chunk(request) => pieces.read_chunk(request),
         SnapshotReadJob::Piece(request) => pieces.read_piece(&request),
     }]);

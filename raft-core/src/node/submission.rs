@@ -1,5 +1,5 @@
-//! The caller's side of a submitted command: how it is submitted, how far it has come, and its
-//! result. `submit.rs` takes it to the leader.
+//! The caller's side of a submitted command: how it is submitted, its progress, and its result.
+//! `submit.rs` takes the command to the leader.
 
 use std::fmt;
 use std::future::Future;
@@ -22,26 +22,26 @@ use crate::typed::{Typed, TypedState};
 use crate::types::LogPosition;
 
 /// A submitted command. [`wait`](Submission::wait) for its reply, or `.await` it in any async
-/// runtime. If this is dropped, the command still continues.
+/// runtime. Dropping a `Submission` does not cancel the command.
 #[must_use = "a submission is the only way to learn whether its command was applied"]
 pub struct Submission<R> {
     stage: Arc<SharedStage>,
     result: Ticket<Result<R, SubmitError>>,
 }
 
-/// How far a submitted command has come.
+/// The progress of a submitted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// It waits at this node for a leader, and is in no log.
+    /// The command waits at this node for a leader, and is in no log.
     Queued,
-    /// It is on its way to the leader.
+    /// The command is on its way to the leader.
     Sent,
-    /// It is in the leader's log at this position, and may not be committed yet. If another leader
-    /// replaces the entry, the command is queued again.
+    /// The command is in the leader's log at this position, but might not be committed yet. If
+    /// another leader replaces the entry, the command is queued again.
     Appended(LogPosition),
-    /// It is committed at this position, and this node has applied it.
+    /// The command is committed at this position, and this node has applied it.
     Applied(LogPosition),
-    /// It has ended with a [`SubmitError`].
+    /// The submission has ended with a [`SubmitError`].
     Failed,
 }
 
@@ -57,16 +57,16 @@ pub(super) struct Submitter<R> {
 }
 
 impl<T: TypedState> Handle<Typed<T>> {
-    /// Has the cluster apply a command, and returns at once. Works on every member.
+    /// Submits a command to the cluster, without blocking. Works on every member.
     ///
-    /// The node takes the command to the leader, and waits for one if there is none. It tries again
-    /// whenever it knows that the command was not applied, so the command is applied *at most
+    /// The node takes the command to the leader, waiting for an election if necessary. It tries
+    /// again whenever it knows that the command was not applied, so the command is applied *at most
     /// once*. The reply means that the command is synced on a majority, and applied on this node.
-    /// After about [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) it gives
-    /// up; the [`SubmitError`] says whether the command may still be applied.
+    /// After about [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) the node
+    /// gives up; the [`SubmitError`] says whether the command may still be applied.
     ///
     /// Submit many commands before you wait, or from many threads: they share messages and syncs.
-    /// Commands that are under way at the same time may be applied in any order.
+    /// Commands that are in flight at the same time may be applied in any order.
     pub fn submit(&self, command: T::Command) -> Submission<T::Reply> {
         let (submitter, submission) =
             submission(|reply: Result<T::Reply, _>| reply.map_err(SubmitError::Invalid));
@@ -79,7 +79,8 @@ impl<T: TypedState> Handle<Typed<T>> {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// [`submit`](Handle::submit) for a [`StateMachine`] that decodes its commands itself.
+    /// Like [`submit`](Handle::submit), but for a [`StateMachine`] that decodes its commands
+    /// itself.
     pub fn submit_bytes(&self, command: impl Into<Bytes>) -> Submission<S::Reply> {
         let (submitter, submission) = submission(Ok);
         self.enqueue(command.into(), submitter);
@@ -123,7 +124,8 @@ impl<R> Submitter<R> {
 }
 
 impl<R> Submission<R> {
-    /// Blocks until the command is applied or given up, and returns the reply of the state machine.
+    /// Blocks until the command is applied or the submission fails, and returns the reply of the
+    /// state machine.
     ///
     /// # Panics
     /// When the result was taken before, by [`wait_timeout`](Submission::wait_timeout) or `await`.
@@ -131,18 +133,20 @@ impl<R> Submission<R> {
         self.result.wait()
     }
 
-    /// Like [`wait`](Submission::wait), but for at most this time. `None`: not yet, ask again.
+    /// Like [`wait`](Submission::wait), but for at most this time. Returns `None` if there is no
+    /// result yet; you can then wait again.
     pub fn wait_timeout(&mut self, at_most: Duration) -> Option<Result<R, SubmitError>> {
         self.result.wait_timeout(at_most)
     }
 
-    /// How far the command has come.
+    /// The current stage of the command.
     pub fn stage(&self) -> Stage {
         *lock(&self.stage.current)
     }
 
-    /// Blocks until the command has a position in the leader's log, which is before any disk has
-    /// synced it; see [`Stage::Appended`]. `None` if it has failed.
+    /// Blocks until the command has a position in the leader's log, and returns that position. The
+    /// command might not be on any disk yet; see [`Stage::Appended`]. Returns `None` if the
+    /// submission has failed.
     pub fn wait_until_appended(&self) -> Option<LogPosition> {
         let SharedStage { current, changed } = &*self.stage;
         let waited =

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The leader answers a batch with positions, never with replies. This node applies every entry
-//! itself, so its own log tells it the outcome, and its own state machine the reply, even if the
-//! leader dies. A command is sent again only if it is certain that it was not applied.
+//! itself, so its own log tells it the outcome, and its own state machine produces the reply, even
+//! if the leader dies. A command is sent again only if it is certain that it was not applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Condvar, Mutex, OnceLock};
@@ -27,7 +27,7 @@ use crate::state_machine::StateMachine;
 use crate::transport::RequestError;
 use crate::types::{Index, LogPosition, NodeId, Time};
 
-/// The limits of a batch. A single command may be larger.
+/// The limits of a batch. A command above the byte limit is sent in a batch of its own.
 pub(super) const BATCH_COMMANDS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The pause before a batch is tried again, and between two checks of the deadlines.
@@ -55,18 +55,18 @@ pub(crate) struct Submissions<R> {
 struct State<R> {
     queued: VecDeque<Pending<R>>,
     appended: BTreeMap<LogPosition, Pending<R>>,
-    /// While a batch is sent: the replies since then. An entry may be applied here before the
-    /// leader's answer says that it is ours.
+    /// While a batch is in flight: the replies produced since it was sent. This node may apply an
+    /// entry before the leader's answer says that it is ours.
     recent: Option<BTreeMap<LogPosition, R>>,
     /// The last entry that this node has applied.
     applied: LogPosition,
-    /// Up to here, entries may have been applied without their replies being seen.
+    /// Up to this index, entries may have been applied without their replies being seen.
     skipped: Index,
     /// The number and the size of the commands in all stages.
     count: usize,
     bytes: u64,
     ended: Option<UnknownCause>,
-    /// Results that are given out when the lock is released, because they wake other code.
+    /// Results to deliver after the lock is released, because delivering them wakes other code.
     results: Vec<(Submitter<R>, Ended<R>)>,
 }
 
@@ -75,7 +75,7 @@ type Ended<R> = Result<(LogPosition, R), SubmitError>;
 struct Pending<R> {
     command: Bytes,
     deadline: Time,
-    /// The error if it is still queued at its deadline.
+    /// The error to report if the command is still queued at its deadline.
     refusal: ProposalRefusal,
     submitter: Submitter<R>,
 }
@@ -155,8 +155,9 @@ impl<R> Submissions<R> {
         }
     }
 
-    /// A pass has produced these replies. `applied` is the last entry in the state, if the state is
-    /// usable; `skipped` the last one of a snapshot that replaces it.
+    /// Handles the replies of one pass (one round of processing the node's events). `applied` is
+    /// the last applied entry, if the state is usable. `skipped` is the last index of a snapshot
+    /// that replaces the state, if there is such a snapshot.
     pub(super) fn applied(
         &self,
         replies: Replies<R>,
@@ -180,7 +181,8 @@ impl<R> Submissions<R> {
         self.changed.notify_one();
     }
 
-    /// Waits until a command is queued, or deadlines have to be checked. `false`: the node has ended.
+    /// Waits until a command is queued, or deadlines have to be checked. Returns `false` if the
+    /// node has ended.
     fn wait_for_work(&self) -> bool {
         let mut state = lock(&self.state);
         if state.queued.is_empty() && state.ended.is_none() {
@@ -277,7 +279,8 @@ impl<R> State<R> {
     }
 
     /// Handles the commands that can no longer get a reply at their position. Terms never decrease
-    /// along a log, so after an entry of a later term, none of an earlier term is committed.
+    /// along a log, so after an entry of a later term, no entry of an earlier term can be
+    /// committed.
     fn settle(&mut self) {
         while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
             let (at, pending) = first.remove_entry();
@@ -307,7 +310,7 @@ impl<R> State<R> {
         }
         let late = self.appended.iter().filter(|(_, pending)| pending.deadline <= now);
         for at in late.map(|(at, _)| *at).collect::<Vec<_>>() {
-            let pending = self.appended.remove(&at).expect("it was just found");
+            let pending = self.appended.remove(&at).expect("the position was just found");
             self.give_up(pending, &UnknownCause::Deadline.to_string());
         }
     }
@@ -374,7 +377,7 @@ mod tests {
     }
 
     fn result(mut submission: Submission<u8>) -> Result<u8, SubmitError> {
-        submission.wait_timeout(Duration::ZERO).expect("it has ended")
+        submission.wait_timeout(Duration::ZERO).expect("the submission has a result")
     }
 
     fn is_unknown(submission: Submission<u8>) -> bool {

@@ -15,8 +15,8 @@ use crate::types::NodeId;
 
 /// Connects the nodes of one process. Clones refer to the same network.
 ///
-/// A message goes directly into the receiver's inbox. If that is full, the message is lost, so
-/// nobody waits. Links can be cut, separately for each direction.
+/// A message goes directly into the receiver's inbox. If the inbox is full, the message is dropped,
+/// so the sender never blocks. Links can be cut, separately for each direction.
 #[derive(Clone, Default)]
 pub struct InMemoryNetwork {
     shared: Arc<Mutex<NetworkState>>,
@@ -79,13 +79,13 @@ impl InMemoryNetwork {
         InMemoryTransport { network: self.clone(), address: address.to_owned() }
     }
 
-    /// The transport for [`Node::start`](crate::node::Node::start). Other nodes reach it only after
-    /// [`connect`](InMemoryNetwork::connect).
+    /// The transport for [`Node::start`](crate::node::Node::start). Other nodes can reach the
+    /// started node only after [`connect`](InMemoryNetwork::connect).
     pub fn transport(&self) -> impl Transport {
         self.bind("")
     }
 
-    /// Messages to `id` go to this node from now on.
+    /// Delivers messages for `id` to `node` from now on.
     pub fn connect<S: StateMachine>(&self, id: NodeId, node: Handle<S>) {
         lock(&self.shared).nodes.insert(id, Arc::new(node));
     }
@@ -113,7 +113,7 @@ impl InMemoryNetwork {
         lock(&self.shared).isolated.insert(id);
     }
 
-    /// Restores all links, also those of isolated nodes.
+    /// Restores all links, including the links of isolated nodes.
     pub fn heal(&self) {
         let mut state = lock(&self.shared);
         state.cut.clear();
@@ -181,7 +181,7 @@ impl MemberTransport for InMemoryTransport {
         };
         drop(state);
         let (to, (sender, answer)) = (node.id(), mpsc::channel());
-        // On a thread of its own, so that the timeout holds. Sending fails after the timeout.
+        // Answer on a separate thread, so that we can time out. A late answer is discarded.
         let answering = thread::Builder::new().spawn(move || sender.send(node.answer(request)));
         answering.map_err(|error| RequestError::NotSent(error.to_string()))?;
         let answer = answer.recv_timeout(timeout).ok();

@@ -21,12 +21,13 @@
 //! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
 //! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart and move |
 //!
-//! It *may* lose, duplicate, delay and reorder messages: Raft sends again what matters. It is much
-//! faster, though, if appends to one peer usually keep their order. It *may* call
-//! [`Endpoint::peer_down`] when it knows that a peer's process has ended.
+//! A transport *may* lose, duplicate, delay and reorder messages: Raft resends as needed.
+//! Replication is much faster, though, if appends to one peer usually keep their order. A transport
+//! *may* call [`Endpoint::peer_down`] when it knows that a peer's process has ended.
 //!
-//! **Requests** ([`MemberTransport::request`], [`Endpoint::answer`]): bytes with an answer, by which
-//! nodes form and join clusters, and take submitted commands to the leader.
+//! **Requests** ([`MemberTransport::request`], [`Endpoint::answer`]): opaque bytes that get one
+//! answer. Nodes use requests to form and join clusters, and to forward submitted commands to the
+//! leader.
 //!
 //! | a transport must | why |
 //! |---|---|
@@ -61,10 +62,10 @@ pub trait Transport: Send + 'static {
     /// Sends each message to the node `message.to`, in this order if possible. It must return at
     /// once: it queues what it can hold, and drops the rest.
     ///
-    /// Pass messages from peers to [`Endpoint::receive`], or after
-    /// [`Node::start`](crate::node::Node::start) to [`Handle::receive`](crate::node::Handle::receive).
-    /// That call may in turn call `send`, so it must not be made while holding a lock that `send`
-    /// takes.
+    /// Pass messages from peers to [`Endpoint::receive`], or, if the node was started with
+    /// [`Node::start`](crate::node::Node::start), to
+    /// [`Handle::receive`](crate::node::Handle::receive). That call may in turn call `send`, so it
+    /// must not be made while holding a lock that `send` takes.
     fn send(&mut self, messages: Vec<Message>);
 }
 
@@ -75,10 +76,11 @@ pub trait MemberTransport: Transport + Clone + Sync {
     /// `host:port` at which other nodes reach this one.
     fn address(&self) -> String;
 
-    /// Starts to pass what arrives to `node`. Called once, before anything is sent.
+    /// Starts to deliver incoming messages and requests to `node`. Called once, before anything is
+    /// sent.
     fn listen(&self, node: Arc<dyn Endpoint>) -> io::Result<()>;
 
-    /// Has the node at `address` [`answer`](Endpoint::answer) the request, and waits for that.
+    /// Sends `request` to the node at `address`, and waits for its [`answer`](Endpoint::answer).
     /// Called from several threads at once.
     fn request(
         &self,
@@ -97,30 +99,33 @@ pub trait Endpoint: Send + Sync {
     /// The id of this node.
     fn id(&self) -> NodeId;
 
-    /// Its cluster; `None` while it is still looking for one. Drop messages of any other.
+    /// The node's cluster; `None` while it has none yet. The transport must drop messages from any
+    /// other cluster.
     fn cluster(&self) -> Option<ClusterId>;
 
-    /// The address of another node; `None` if it is not known. Then drop the messages to it.
+    /// The address of another node; `None` if it is not known, in which case the transport drops
+    /// the messages to that node.
     fn address_of(&self, peer: NodeId) -> Option<String>;
 
-    /// Takes messages of peers. It never waits for a disk, but may apply commands and call
-    /// [`Transport::send`].
+    /// Delivers messages from peers. This call never waits for a disk, but may apply commands and
+    /// call [`Transport::send`].
     fn receive(&self, messages: Vec<Message>);
 
     /// Answers a request of another node. This may block for some seconds.
     fn answer(&self, request: Bytes) -> Bytes;
 
-    /// The process of this peer has ended: the connection to it broke, *and* a new one was refused.
-    /// This is a hint, by which a crashed leader is replaced before the election timeout.
+    /// Reports that the process of `peer` has ended: the connection to it broke, *and* a new one
+    /// was refused. This hint lets the cluster replace a crashed leader before the election
+    /// timeout.
     fn peer_down(&self, peer: NodeId);
 }
 
-/// Why a request has no answer. The texts are for people.
+/// Why a request has no answer. The strings are human-readable explanations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {
     /// The other node has not received the request, and never will.
     NotSent(String),
-    /// It may have received the request.
+    /// The other node may have received the request.
     NoAnswer(String),
 }
 

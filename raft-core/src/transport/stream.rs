@@ -13,9 +13,9 @@
 //! ```
 //!
 //! TCP may take minutes to notice that a peer is gone, and after an interruption it may wait just
-//! as long before it sends again. Streams notice it sooner, because a peer answers heartbeats and
-//! pre-votes at once, and requests for a read index soon. If no answer comes for some time, the
-//! node closes both streams and opens new ones ([`Outgoing::lost_at`]).
+//! as long before it sends again. Streams notice a lost peer sooner, because a peer answers
+//! heartbeats and pre-votes at once, and requests for a read index soon. If no answer comes for
+//! some time, the node closes both streams and opens new ones ([`Outgoing::lost_at`]).
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -67,7 +67,7 @@ pub struct Outgoing {
     queue_bytes_max: u64,
     encoded: FrameBuffer,
     answer_timeout: Duration,
-    /// Since when the peer owes an answer to a heartbeat, a pre-vote or a read index.
+    /// When we began waiting for an answer to a heartbeat, pre-vote or read index request.
     unanswered_since: Option<Time>,
     /// The heartbeat whose answer will measure the round trip: its id, and when it was queued.
     heartbeat: Option<(u64, Time)>,
@@ -82,29 +82,29 @@ pub struct Incoming {
     traffic: Traffic,
     decoder: FrameDecoder,
     buffer: BytesMut,
-    /// Whether the buffer was enlarged for a large frame. It is then released when it is empty.
+    /// Whether the buffer was enlarged for a large frame. Such a buffer is freed once empty.
     is_large: bool,
 }
 
 /// About how many bytes are encoded at a time. Enough for one write, but not the whole queue, so
-/// that a newer heartbeat can still replace one that waits.
+/// that a newer heartbeat can still replace a queued heartbeat.
 const ENCODE_BYTES: usize = 256 << 10;
 
 /// The minimum room for the next read.
 const READ_BYTES: usize = 64 << 10;
 
-/// How much room is made at once for a large frame. A peer may announce more than it ever sends.
+/// The most bytes reserved at once for a large frame. A peer may announce more than it ever sends.
 const RESERVED_BYTES_MAX: usize = 64 << 20;
 
 /// A larger buffer is released once it is empty.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
 impl StreamKind {
-    /// Both, in the order in which they are opened.
+    /// Both kinds, in the order in which they are opened.
     pub const ALL: [StreamKind; 2] = [StreamKind::Control, StreamKind::Log];
 
     /// The stream for a message; `None` for a snapshot chunk, which would delay other messages on
-    /// either.
+    /// either stream.
     pub fn of(body: &Body) -> Option<StreamKind> {
         match body {
             Body::InstallSnapshot { .. } => None,
@@ -134,8 +134,8 @@ impl StreamKind {
 
 impl Outgoing {
     /// An empty queue of at most `queue_bytes_max` (a single message is always accepted). The
-    /// connection counts as lost when a request that every node answers soon was not answered for
-    /// `answer_timeout`.
+    /// connection counts as lost when a heartbeat, pre-vote or read index request stays unanswered
+    /// for `answer_timeout`.
     pub fn new(cluster: ClusterId, queue_bytes_max: u64, answer_timeout: Duration) -> Outgoing {
         Outgoing {
             cluster,
@@ -150,8 +150,8 @@ impl Outgoing {
         }
     }
 
-    /// Queues a message; `false` if there is no room and it was dropped. A heartbeat replaces one
-    /// that still waits, because only the newest one matters.
+    /// Queues a message; `false` if there is no room and it was dropped. A heartbeat replaces any
+    /// queued heartbeat, because only the newest one matters.
     pub fn push(&mut self, now: Time, message: Message) -> bool {
         let is_heartbeat = |it: &Message| matches!(it.body, Body::Heartbeat { .. });
         if is_heartbeat(&message) {
@@ -186,7 +186,7 @@ impl Outgoing {
         self.queue_bytes + self.encoded.len() as u64
     }
 
-    /// What to write next, in order; empty when everything is written.
+    /// The bytes to write next, in order; empty when everything is written.
     pub fn slices(&mut self) -> Vec<IoSlice<'_>> {
         while self.encoded.len() < ENCODE_BYTES
             && let Some(message) = self.queue.pop_front()
@@ -197,18 +197,18 @@ impl Outgoing {
         self.encoded.slices()
     }
 
-    /// The first `bytes` bytes of [`slices`](Outgoing::slices) were written.
+    /// Records that the first `bytes` bytes of [`slices`](Outgoing::slices) were written.
     pub fn written(&mut self, bytes: usize) {
         self.encoded.advance(bytes);
     }
 
-    /// A connection was opened. An answer can be late only from now on.
+    /// Call this when a connection has opened. Restarts the answer timeout, if it is running.
     pub fn connected(&mut self, now: Time) {
         self.unanswered_since = self.unanswered_since.map(|_| now);
         self.heartbeat = self.heartbeat.map(|(id, _)| (id, now));
     }
 
-    /// The peer sent this message on the same stream, so it is alive.
+    /// Call this for each message from the peer on this stream. Clears the answer timeout.
     pub fn heard(&mut self, now: Time, message: &Message) {
         self.unanswered_since = None;
         if matches!(message.body, Body::HeartbeatReply { .. })
@@ -220,19 +220,19 @@ impl Outgoing {
         }
     }
 
-    /// When the connection will be considered lost, unless the peer is heard from before; may be
-    /// never.
+    /// When the connection will be considered lost, unless the peer sends something first.
+    /// `Time::NEVER` if no answer is outstanding.
     pub fn lost_at(&self) -> Time {
         self.unanswered_since.map_or(Time::NEVER, |since| since + self.answer_timeout)
     }
 
-    /// The average time between a heartbeat and its answer; `None` before the first one.
+    /// The average time between a heartbeat and its answer; `None` before the first answer.
     pub fn round_trip(&self) -> Option<Duration> {
         self.round_trip
     }
 
-    /// The connection is lost, and so is everything that waits: the core sends again what still
-    /// matters. Returns how many messages were not sent at all.
+    /// Call this when the connection is lost. Drops all queued messages: the consensus core resends
+    /// those that still matter. Returns how many messages were not sent at all.
     pub fn reset(&mut self) -> u64 {
         let dropped = self.queue.len() as u64;
         self.queue.clear();
@@ -252,8 +252,8 @@ impl Outgoing {
 }
 
 impl Incoming {
-    /// The receiving half of a new stream. `link` leads from the other node to this one. Larger
-    /// frames than `frame_bytes_max` are refused.
+    /// The receiving half of a new stream. `link` leads from the other node to this one. Frames
+    /// larger than `frame_bytes_max` are refused.
     pub fn new(
         link: PeerLink,
         kind: StreamKind,
@@ -280,8 +280,8 @@ impl Incoming {
     /// The next complete message.
     ///
     /// # Errors
-    /// When the bytes are no message, or one that does not belong on this stream. Everything after
-    /// them is then unusable.
+    /// When the bytes are not a valid message, or the message does not belong on this stream. The
+    /// rest of the stream is then unusable.
     pub fn take_message(&mut self) -> Result<Option<Message>, Malformed> {
         let Some((cluster, message)) = self.decoder.decode(&mut self.buffer)? else {
             if self.buffer.is_empty() && std::mem::take(&mut self.is_large) {
@@ -374,7 +374,7 @@ mod tests {
     }
 
     fn ids(incoming: &mut Incoming) -> Vec<u64> {
-        std::iter::from_fn(|| incoming.take_message().expect("it is well formed"))
+        std::iter::from_fn(|| incoming.take_message().expect("the frame is valid"))
             .map(|it| it.id)
             .collect()
     }
@@ -438,8 +438,8 @@ mod tests {
         assert_eq!(outgoing.lost_at(), Time::NEVER, "a new connection starts from zero");
     }
 
-    /// A connection that took long to open was considered lost at once, and so was the vote that
-    /// waited for it.
+    /// Regression: a connection that was slow to open used to be considered lost at once, which
+    /// dropped the vote queued for it.
     #[test]
     fn the_answer_timeout_starts_when_the_connection_opens() {
         let mut outgoing = outgoing();

@@ -1,5 +1,6 @@
-//! Members that were started with `Node::open_member`, in one process: they form, join, move, heal
-//! and leave, and commands that are submitted at any of them are applied at most once.
+//! Members that were started with `Node::open_member`, in one process: they form a cluster, join,
+//! change addresses, recover from a lost disk, and leave. Commands that are submitted at any of
+//! them are applied at most once.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Sender, channel};
@@ -119,8 +120,8 @@ fn a_submission_tells_its_position_and_whether_it_may_still_be_applied() {
     assert_eq!(alone.read(|_| ()).wait(), Err(ReadRefusal::Deadline));
 }
 
-/// Its options name no other node, so only the calls of the others keep it from forming a new, empty
-/// cluster.
+/// The first node rejoins after losing its disk. Its options name no other node, so only the hello
+/// requests from the other members keep it from forming a new, empty cluster.
 #[test]
 fn one_node_grows_to_three_and_the_first_heals_after_losing_its_disk() {
     let network = InMemoryNetwork::new();
@@ -207,7 +208,8 @@ fn a_node_that_finds_no_cluster_says_what_to_do() {
     }
 }
 
-/// A transport whose requests to `b:1` hang while `hang` is locked. It reports those to `c:1`.
+/// A transport whose requests to `b:1` hang while `hang` is locked. Each request to `c:1` is
+/// signalled on `calls_to_c`.
 #[derive(Clone)]
 struct HangingTransport {
     inner: InMemoryTransport,
@@ -243,8 +245,9 @@ impl MemberTransport for HangingTransport {
     }
 }
 
-/// Regression: each round of calls waited for its slowest call. A node that had lost its disk could
-/// start between two rounds, hear from nobody, and form a second cluster.
+/// Regression: each round of hello requests to silent members used to wait for its slowest request.
+/// A node that had lost its disk could start between two rounds, hear from nobody, and form a
+/// second cluster.
 #[test]
 fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
     let (network, options) = (InMemoryNetwork::new(), fast(MemberOptions::form(THREE)));

@@ -71,7 +71,7 @@ fn read(disk: &SimulatedDisk) -> (StoppedNode, StoppedLog, Words) {
     (node, log, words)
 }
 
-fn create(disk: &SimulatedDisk, from: &SimulatedDisk) -> Result<Meta, StorageError> {
+fn create(disk: &SimulatedDisk, from: &SimulatedDisk) -> Result<Meta, RecoverError> {
     let (node, log, words) = read(from);
     create_recovered(&disk.handle(), &node, &log, &words, &options(5))
 }

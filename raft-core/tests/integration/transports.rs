@@ -1,5 +1,5 @@
-//! The conformance test for the transports of this crate, and for some that break a rule. Also what
-//! only `TcpTransport` does: who may connect, and what happens to bad bytes and silent peers.
+//! Runs the conformance test on this crate's transports, and on deliberately faulty transports.
+//! Also tests how `TcpTransport` handles access control, corrupt bytes and silent peers.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -41,7 +41,7 @@ fn tcp_passes_the_conformance_test() {
     conformance::check_peer_down(|node| conformance::listen(tcp(Access::Loopback), node)).unwrap();
 }
 
-/// The network in memory, with a mistake in its requests.
+/// An in-memory transport whose requests go through a function that injects a bug.
 #[derive(Clone)]
 struct Faulty(InMemoryTransport, fn(&dyn Fn() -> Answer) -> Answer);
 type Answer = Result<Bytes, RequestError>;
@@ -113,7 +113,8 @@ impl Endpoint for Echo {
     fn peer_down(&self, _: NodeId) {}
 }
 
-/// Lets the transport listen, until the first result is dropped. All its peers are at `peer`.
+/// Serves an `Echo` node until the returned transport is dropped. The returned channel yields the
+/// ids of received messages. Every peer's address is `peer`.
 fn echo(transport: &TcpTransport, peer: &str) -> (impl Transport + use<>, Receiver<u64>) {
     let (ids, received) = channel();
     (
@@ -159,7 +160,7 @@ fn tcp_delivers_no_damaged_frame_and_none_of_another_cluster() {
     assert_eq!(received.recv_timeout(TIMEOUT), Ok(5));
 }
 
-/// As after a failure of the network: the connection stays open, but nothing comes back.
+/// The sender reconnects if its connection stays open but silent, as after a network failure.
 #[test]
 fn tcp_replaces_a_silent_connection() {
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -203,7 +204,7 @@ fn tcp_connects_only_nodes_with_the_same_secret() {
     assert!(is_refused(ask(secret(2), &server.address()), "another secret"));
     assert!(is_refused(ask(Access::Loopback, &server.address()), "only one end has a secret"));
 
-    // A stranger who listens, and sends back all that it gets, has proved nothing.
+    // A listener that merely echoes the handshake must not pass as knowing the secret.
     let mirror = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = mirror.local_addr().unwrap().to_string();
     std::thread::spawn(move || mirror.accept().and_then(|(it, _)| io::copy(&mut &it, &mut &it)));

@@ -27,7 +27,7 @@ impl<C: Serialize + DeserializeOwned + Send + 'static> TypedState for List<C> {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Command {
     Text(String),
-    /// It can be encoded, but decoded only if it has a number.
+    /// This variant always encodes, but decodes only if `number` is `Some`.
     Sparse {
         #[serde(skip_serializing_if = "Option::is_none")]
         number: Option<u8>,
@@ -79,7 +79,7 @@ fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
     assert_eq!(node.read(|list| list.0.len()).wait(), Ok(1));
 }
 
-/// Regression: the recovery succeeded, without that command and all commands after it.
+/// Regression: recovery used to succeed, dropping the newer command and all commands after it.
 #[test]
 fn an_older_program_does_not_recover_a_directory_with_a_newer_command() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +98,8 @@ fn a_state_that_could_not_be_loaded_does_not_start() {
     assert!(matches!(opened, Err(OpenError::Failed(NodeFailure::State(_)))));
 }
 
-/// It can be saved at any time, but loaded only before the first command.
+/// A state whose snapshot cannot be decoded once a command has been applied, because serde then
+/// skips the first field.
 #[derive(Default, Serialize, Deserialize)]
 struct Forgetful(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
 

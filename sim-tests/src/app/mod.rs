@@ -1,7 +1,7 @@
 //! The application on top of Raft in a simulation: a state machine, the requests of its clients,
 //! and how a node handles a request.
 //!
-//! An embedder's own state machine needs only a few lines: [`simple::SimpleApp`].
+//! To simulate your own state machine, implement [`simple::SimpleApp`]; it takes only a few lines.
 
 pub mod observed;
 pub mod simple;
@@ -66,8 +66,9 @@ pub trait App: Sized + fmt::Debug + 'static {
 
     /// An empty state.
     fn state() -> Self::State;
-    /// The request for an operation of the plan. `id` is unique, so values that contain it are
-    /// unique too. `last` is the last answer that this client got about the key.
+    /// The request for an operation of the plan (the script of a simulated run). `id` is unique, so
+    /// values that contain it are unique too. `last` is the last answer that this client got about
+    /// the key.
     fn request(op: &ClientOp, id: OpId, last: Option<&Self::Answer>) -> Self::Request;
     /// Whether the request may change something.
     fn is_write(request: &Self::Request) -> bool;
@@ -79,12 +80,12 @@ pub trait App: Sized + fmt::Debug + 'static {
     ///
     /// # Errors
     ///
-    /// What is wrong with the state.
+    /// Returns a description of the broken rule.
     fn validate(_state: &Self::State) -> Result<(), String> {
         Ok(())
     }
-    /// The commands that a leader proposes now without a request of a client. It leads in `term`,
-    /// and has applied its log up to `applied`. Called regularly.
+    /// The maintenance commands that the leader should propose now, such as ending expired leases.
+    /// The leader is in `term`, and has applied its log up to `applied`. Called regularly.
     fn due(
         _state: &Self::State,
         _plan: &Plan,
@@ -104,8 +105,8 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn is_failed_condition(_answer: &Self::Answer) -> bool {
         false
     }
-    /// Whether the answer is a part of what was asked for. Then the client sends the same operation
-    /// again, and `request` makes the next request from this answer.
+    /// Whether the answer is partial, like one page of a list. Then the client sends the same
+    /// operation again, and `request` makes the next request from this answer.
     fn has_more(_answer: &Self::Answer) -> bool {
         false
     }
@@ -143,7 +144,7 @@ pub enum AnswerKind {
     Unknown,
 }
 
-/// The state of the node that a call can use.
+/// The node's status, as seen by a `Call` (the handling of one request).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeView {
     /// This node.
@@ -151,7 +152,7 @@ pub struct NodeView {
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
     /// The term in which this node leads, if it does and has committed an entry of that term.
-    pub leads_in: Option<Term>,
+    pub leader_term: Option<Term>,
     /// When the leader was last heard from.
     pub contact: Option<Time>,
     /// Whether its state is being restored from a snapshot.

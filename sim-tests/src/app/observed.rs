@@ -1,5 +1,6 @@
-//! Records what the state machine of a node does. Observers need this record, because a replica
-//! gives replies only to the caller that proposed the command.
+//! Records what the state machine of a node does. The simulator's observers (which check
+//! invariants) need this record, because a replica gives replies only to the caller that proposed
+//! the command.
 
 use std::cell::RefCell;
 
@@ -9,7 +10,8 @@ use raft_core::types::LogPosition;
 
 use super::App;
 
-/// The whole state is checked only at multiples of this index, because its digest is slow.
+/// The whole state is checked only at log indexes that are multiples of this number, because
+/// computing its digest is slow.
 pub const DIGEST_EVERY: u64 = 16;
 
 /// The state machine of an application, and a record of its events.
@@ -23,7 +25,7 @@ pub struct ObservedState<A: App> {
 /// Something that happened to a state machine.
 #[derive(Clone, Debug)]
 pub enum StateEvent {
-    /// It applied a command.
+    /// The state machine applied a command.
     Applied {
         /// The position of the entry.
         at: LogPosition,
@@ -34,7 +36,7 @@ pub enum StateEvent {
         /// Digest of the whole state; only at every [`DIGEST_EVERY`]th index.
         state_digest: Option<u64>,
     },
-    /// It was restored from a snapshot.
+    /// The state machine was restored from a snapshot.
     Restored {
         /// Digest of the whole state.
         state_digest: u64,

@@ -15,7 +15,7 @@ use crate::plan::ClientOp;
 
 /// A state machine that can be simulated. Every `SimpleApp` is an [`App`].
 pub trait SimpleApp: StateMachine<Reply: Hash> + Default + fmt::Debug {
-    /// The command for an operation of the plan; `None` for a read. `id` is unique.
+    /// The command for a simulated client operation; `None` for a read. `id` is unique.
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes>;
 
     /// See [`App::validate`].

@@ -369,10 +369,11 @@ impl Call<Kv> for KvCall {
             CallInput::Waited => call::Input::Waited,
             CallInput::DeadlinePassed => call::Input::DeadlinePassed,
         };
-        let NodeView { me, leader, leads_in, contact, restoring } = *view;
+        let NodeView { me, leader, leader_term, contact, restoring } = *view;
         let phase = if restoring { Phase::Restoring } else { Phase::Serving };
         let ownership = state.ownership();
-        let view = View { me, leader, leads_in, contact, phase, ownership: ownership.as_deref() };
+        let view =
+            View { me, leader, leader_term, contact, phase, ownership: ownership.as_deref() };
         match self.0.step(now, &view, input) {
             Step::Propose(command) => CallStep::Propose(command),
             Step::Barrier => CallStep::Barrier,

@@ -14,11 +14,11 @@ use super::history::{Ending, History};
 use super::watches::Watches;
 use super::{Inconsistency, check_all, white_box};
 use crate::app::LogIndex;
+use crate::observers::trace::{MachineEvent, OpEnd, TraceEvent};
+use crate::observers::{Observer, View};
 use crate::plan::Cluster;
 use crate::rules::{CheckResult, Rule, Violation};
 use crate::run::Checked;
-use crate::watch::trace::{MachineEvent, OpEnd, TraceEvent};
-use crate::watch::{Observer, View};
 
 /// Observes a run of the key-value service.
 #[derive(Default)]

@@ -13,8 +13,8 @@ use kv_service::watch::Watch;
 
 use super::Inconsistency;
 use super::app::Kv;
+use crate::observers::View;
 use crate::plan::{Cluster, Machine, Plan};
-use crate::watch::View;
 
 /// After this many reads, a watch continues on the next machine, as if its client had reconnected.
 const READS_PER_MACHINE: u32 = 50;

@@ -279,7 +279,7 @@ impl Plan {
 
     /// Why the plan cannot run: a line names a machine or cluster that is missing. `None` if it can
     /// run.
-    pub fn refusal(&self) -> Option<String> {
+    pub fn validation_error(&self) -> Option<String> {
         let machines = (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
         let clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
         let missing: Vec<String> = machines.chain(clusters).collect();

@@ -407,7 +407,7 @@ mod tests {
             lines.ops.sort_by_key(|it| it.at);
             (plan.faults, plan.ops) = (lines.faults, lines.ops);
             assert_eq!(plan.to_string().parse().as_ref(), Ok(&plan));
-            assert_eq!(plan.refusal(), None);
+            assert_eq!(plan.validation_error(), None);
             for Timed { what, .. } in &plan.ops {
                 let number = what.client.checked_sub(CLIENTS_FROM).expect("a client of scenarios");
                 assert!(number < CLIENTS && what.key == KEYS_FROM + u16::from(number));

@@ -186,7 +186,7 @@ where
             let mut plan = best.plan.clone();
             change(&mut plan);
             // A line may name a machine or a cluster that is gone now.
-            if plan.refusal().is_none() {
+            if plan.validation_error().is_none() {
                 self.attempt(best, plan);
             }
         }

@@ -229,7 +229,7 @@ mod tests {
     fn missing_machines_and_clusters_are_refused() {
         let refusal = |line: &str| {
             let line = format!(r#"{{"at":"1s",{line}}}"#);
-            line.parse::<Plan>().expect("a plan").refusal().expect("it cannot run")
+            line.parse::<Plan>().expect("a plan").validation_error().expect("it cannot run")
         };
         assert_eq!(
             refusal(r#""fault":"reset","target":{"leader-of":"cluster2"}"#),

@@ -33,9 +33,9 @@ use super::node_config::node_name;
 use crate::app::observed::ObservedState;
 use crate::app::{App, NodeView};
 use crate::disk::MachineDisk;
+use crate::observers::trace::CopyId;
 use crate::plan::{FileKind, Machine, PeerListError};
 use crate::rng::Rng;
-use crate::watch::trace::CopyId;
 
 /// A machine: a disk, a clock, and the process that runs there, if one does.
 pub(super) struct Host<A: App> {
@@ -114,7 +114,7 @@ pub(super) struct FormingProcess {
     pub(super) decided: Option<BootstrapDecision>,
     /// The earliest scheduled wake-up of `bootstrap`.
     pub(super) wake_at: Time,
-    pub(super) known_cluster: KnownCluster,
+    pub(super) candidate_cluster: CandidateCluster,
     /// When the process last asked to be added to a cluster; 0 if never.
     pub(super) asked_at: Time,
 }
@@ -135,7 +135,7 @@ impl FormingProcess {
 
 /// The cluster that a process would form with the nodes that it knows now.
 #[derive(Clone, Copy, Default)]
-pub(super) struct KnownCluster {
+pub(super) struct CandidateCluster {
     /// `None` until all nodes have answered.
     pub(super) id: Option<ClusterId>,
     /// When `id` last changed.
@@ -277,9 +277,9 @@ impl LastingFaults {
 impl FormingProcess {
     pub(super) fn update_known_cluster(&mut self, now: Time) {
         if let NodeState::Fresh { digest } = self.bootstrap.hello().state
-            && digest != self.known_cluster.id
+            && digest != self.candidate_cluster.id
         {
-            self.known_cluster = KnownCluster { id: digest, since: now };
+            self.candidate_cluster = CandidateCluster { id: digest, since: now };
         }
     }
 }
@@ -295,7 +295,7 @@ impl<A: App> RunningNode<A> {
         NodeView {
             me,
             leader: raft.leader(),
-            leads_in: raft.leads_in(),
+            leader_term: raft.leader_term(),
             contact: raft.contact(),
             restoring: self.replica.is_restoring(),
         }

@@ -36,13 +36,13 @@ use raft_core::types::{ClusterId, NodeId, Time};
 use crate::app::observed::StateEvent;
 use crate::app::{App, OpId};
 use crate::disk::MachineDisk;
+use crate::observers::Observer;
+use crate::observers::marks::Marks;
+use crate::observers::summary::{Counts, RunSummary};
+use crate::observers::trace::{CopyId, MachineEvent, TraceEvent};
 use crate::plan::{Cluster, Machine, PerMachine, Plan, Start};
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
-use crate::watch::Observer;
-use crate::watch::marks::Marks;
-use crate::watch::summary::{Counts, RunSummary};
-use crate::watch::trace::{CopyId, MachineEvent, TraceEvent};
 use call::{ActiveCall, CallId};
 use client::Client;
 use events::{Calm, Recovery};
@@ -123,9 +123,9 @@ impl<A: App> World<A> {
     ///
     /// # Panics
     ///
-    /// If the plan cannot be run ([`Plan::refusal`]).
+    /// If the plan cannot be run ([`Plan::validation_error`]).
     pub fn new(plan: Plan) -> World<A> {
-        assert_eq!(plan.refusal(), None, "a plan that cannot be run");
+        assert_eq!(plan.validation_error(), None, "a plan that cannot be run");
         let stream = |name, number| Rng::stream(plan.seed, name, number);
         let machines = plan.machine_count();
         let hosts = plan.machines().map(|Machine(number)| {

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use raft_core::types::Time;
 
+use crate::observers::trace::Loss;
 use crate::plan::{LinkQuality, Links, MACHINES_MAX, Machine, Target};
 use crate::rng::Rng;
-use crate::watch::trace::Loss;
 
 /// All directed links of a world.
 #[derive(Clone, Debug)]

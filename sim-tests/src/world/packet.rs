@@ -9,8 +9,8 @@ use raft_core::types::{NodeId, Time};
 use super::call::CallId;
 use super::client::Response;
 use crate::app::{App, OpId};
+use crate::observers::trace::CopyId;
 use crate::plan::Machine;
-use crate::watch::trace::CopyId;
 
 pub(super) enum Packet<A: App> {
     /// A message between replicas, encoded.
@@ -56,8 +56,8 @@ pub(super) enum Packet<A: App> {
     },
     /// The response to a `Forward`.
     ForwardResponse { call: CallId, response: Response<A> },
-    /// A machine notices that the process of `node`, on machine `of`, has ended.
-    PeerDown { to: Machine, of: Machine, node: NodeId },
+    /// A machine notices that the process of `node`, on `down_machine`, has ended.
+    PeerDown { to: Machine, down_machine: Machine, node: NodeId },
 }
 
 /// Why a node asks another one for its identity.

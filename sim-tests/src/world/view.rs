@@ -8,8 +8,8 @@ use super::host::Host;
 use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::disk::MachineDisk;
+use crate::observers::View;
 use crate::plan::{Machine, PerMachine, Plan};
-use crate::watch::View;
 
 /// The parts of the world that observers may look at.
 pub(super) struct WorldView<'a, A: App> {

@@ -43,7 +43,8 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let targets = Arc::new(targets(session).await?);
     let clients = args.clients as usize;
     if 0.0 < args.read_ratio && !args.no_fill {
-        let workload = workload_of(session, &args, &targets, Schedule::count(args.keys), 0.0);
+        let workload =
+            workload_of(session, &args, &targets, Schedule::once_per_key(args.keys), 0.0);
         let filled = run(session, workload, FILL_CLIENTS.max(clients)).await?;
         require_success(&filled.results)?;
         let (written, took) = (filled.results.writes.count(), short_duration(filled.took));

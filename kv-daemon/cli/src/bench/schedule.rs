@@ -52,7 +52,7 @@ struct Open {
 pub struct Start {
     /// The time from which the request's latency is measured.
     pub begin: Instant,
-    /// The number of the key to use; set only by `Schedule::count`.
+    /// The number of the key to use; set only by `Schedule::once_per_key`.
     pub key: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ impl Schedule {
     }
 
     /// One request for each key number below `count`, however long that takes.
-    pub fn count(count: u64) -> Schedule {
+    pub fn once_per_key(count: u64) -> Schedule {
         Schedule::new(Duration::MAX, Mode::Count { next: AtomicU64::new(0), count })
     }
 
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn each_number_comes_once() {
-        let schedule = Schedule::count(3);
+        let schedule = Schedule::once_per_key(3);
         let numbers = runtime().block_on(async {
             let mut numbers = Vec::new();
             while let Some(start) = schedule.next().await {

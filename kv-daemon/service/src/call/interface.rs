@@ -33,7 +33,7 @@ pub struct View<'a> {
     /// The leader, as far as this node knows. This may be the node itself.
     pub leader: Option<NodeId>,
     /// The current term, if this node is the leader and has committed an entry in that term.
-    pub leads_in: Option<Term>,
+    pub leader_term: Option<Term>,
     /// When this node last heard from the leader; on the leader, when it last heard from a quorum.
     pub contact: Option<Time>,
     /// The requests that the node can serve now.

@@ -297,12 +297,12 @@ impl Call {
         let Some(leader) = view.leader else {
             return self.wait_for_leader(now, view);
         };
-        if self.request.needs_leader() && leader == view.me && view.leads_in.is_none() {
+        if self.request.needs_leader() && leader == view.me && view.leader_term.is_none() {
             // This node was just elected, and has not yet committed an entry in its term.
             return self.wait_for_leader(now, view);
         }
         if !self.request.is_write() && (leader == view.me || !self.request.needs_leader()) {
-            self.barrier_term = view.leads_in;
+            self.barrier_term = view.leader_term;
             self.stage = Stage::AtBarrier;
             return Step::Barrier;
         }
@@ -418,7 +418,7 @@ impl Call {
         let reason = match result {
             // Leadership changed during the barrier, so another leader may have answered it. Only
             // the current leader may serve this request: start over.
-            Ok(_) if self.request.needs_leader() && view.leads_in != self.barrier_term => {
+            Ok(_) if self.request.needs_leader() && view.leader_term != self.barrier_term => {
                 return self.attempt(now, view);
             }
             Ok(_) => {

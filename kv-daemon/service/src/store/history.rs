@@ -221,7 +221,7 @@ impl Store {
     /// For each key in `range` that has changed since `revision`, returns its record at that
     /// revision (`None` if it did not exist). Overlaying these on the current keys gives the old
     /// state.
-    pub(super) fn undone(
+    pub(super) fn records_before(
         &self,
         range: &KeyRange,
         revision: u64,

@@ -241,7 +241,7 @@ impl Store {
     /// Visits all changes since then.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, Compacted> {
         let range = KeyRange::of_key(key);
-        let undone = self.undone(&range, revision)?;
+        let undone = self.records_before(&range, revision)?;
         let stored = match undone.into_values().next() {
             Some(before) => before,
             None => self.map.get(key),
@@ -262,7 +262,7 @@ impl Store {
     /// Reads one page as it was at `revision`, which must not exceed the store's revision. Visits
     /// all changes since then.
     pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<Listed, Compacted> {
-        let undone = self.undone(&query.range, revision)?;
+        let undone = self.records_before(&query.range, revision)?;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
         let is_on_page = |key: &Key| match after {
             Some(after) if query.reverse => key.as_bytes() < after,

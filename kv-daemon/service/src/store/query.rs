@@ -92,7 +92,7 @@ impl Store {
         if self.revision < revision {
             return Err(Refusal::FutureRevision { current: self.revision });
         }
-        let undone = self.undone(&query.range, revision);
+        let undone = self.records_before(&query.range, revision);
         let undone = undone.map_err(|Compacted { oldest }| Refusal::Compacted { oldest })?;
         let unchanged = self.range(&query.range).filter(|(key, _)| !undone.contains_key(key));
         let restored = undone.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));

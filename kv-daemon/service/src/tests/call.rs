@@ -26,7 +26,14 @@ pub(super) fn ms(millis: u64) -> Time {
 }
 
 fn led_by(leader: Option<NodeId>) -> View<'static> {
-    View { me: ME, leader, leads_in: None, contact: None, phase: Phase::Serving, ownership: None }
+    View {
+        me: ME,
+        leader,
+        leader_term: None,
+        contact: None,
+        phase: Phase::Serving,
+        ownership: None,
+    }
 }
 
 fn view_in(phase: Phase) -> View<'static> {
@@ -606,7 +613,7 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
 fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
     let renew =
         || Request::Lease { action: LeaseAction::Renew { id: 7 }, key: None, retry_key: None };
-    let leads_in = |term: Option<u64>| View { leads_in: term.map(Term), ..led_by(Some(ME)) };
+    let leader_term = |term: Option<u64>| View { leader_term: term.map(Term), ..led_by(Some(ME)) };
     let barrier = || Input::Barrier(Ok(Index(7)));
     let mut run = Run(call(renew()));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
@@ -614,10 +621,10 @@ fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
     run.step(1, Some(OTHER), Input::Forwarded(Forwarded::Broken), wait_until(21));
 
     let mut call = call(renew());
-    assert_eq!(call.step(ms(0), &leads_in(None), Input::Begin), wait_until(20), "just elected");
-    assert_eq!(call.step(ms(20), &leads_in(Some(2)), Input::Waited), Step::Barrier);
-    assert_eq!(call.step(ms(21), &leads_in(Some(4)), barrier()), Step::Barrier);
-    assert_eq!(call.step(ms(22), &leads_in(Some(4)), barrier()), Step::Read);
+    assert_eq!(call.step(ms(0), &leader_term(None), Input::Begin), wait_until(20), "just elected");
+    assert_eq!(call.step(ms(20), &leader_term(Some(2)), Input::Waited), Step::Barrier);
+    assert_eq!(call.step(ms(21), &leader_term(Some(4)), barrier()), Step::Barrier);
+    assert_eq!(call.step(ms(22), &leader_term(Some(4)), barrier()), Step::Read);
     let mut store = SharedStore::new();
     let no_lease = Failure { reason: Reason::NoLease { id: 7 }, outcome: None };
     assert_eq!(call.read(ms(22), &store), Some(Err(no_lease)));

@@ -273,7 +273,7 @@ fn view(ownership: &Ownership) -> View<'_> {
     View {
         me: ME,
         leader: Some(ME),
-        leads_in: None,
+        leader_term: None,
         contact: None,
         phase: Phase::Serving,
         ownership: Some(ownership),
@@ -453,7 +453,7 @@ fn a_map_is_proposed_like_a_write_and_a_refusal_is_reported() {
     let view = View {
         me: ME,
         leader: Some(ME),
-        leads_in: None,
+        leader_term: None,
         contact: None,
         phase: Phase::Serving,
         ownership: None,

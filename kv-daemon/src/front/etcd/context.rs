@@ -164,7 +164,7 @@ impl Context {
 
     /// Refuses keys that the client may not use, and a range that can have keys of several
     /// clusters.
-    pub fn allow_range(&self, range: &KeyRange) -> Result<(), Status> {
+    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Status> {
         if let Some(access) = &self.access {
             access.check_range(range)?;
         }

@@ -48,7 +48,7 @@ async fn query(
         let store = store.view();
         // These checks follow the view, because tokens and the shard map may change during the wait.
         call.check()?;
-        call.allow_range(&query.range)?;
+        call.check_range_access(&query.range)?;
         let is_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
         if routing_key(&query.range).is_some_and(is_elsewhere) {
             return Ok::<_, Status>(None);

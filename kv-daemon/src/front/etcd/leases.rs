@@ -91,7 +91,7 @@ pub async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
     // Other clients may have attached keys to this lease. Show only the keys this client may read.
-    keys.retain(|key| request.keys && context.allow_range(&KeyRange::of_key(key)).is_ok());
+    keys.retain(|key| request.keys && context.check_range_access(&KeyRange::of_key(key)).is_ok());
     let (ttl, granted_ttl) = (seconds(left_ms.unwrap_or(ttl_ms)), seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }

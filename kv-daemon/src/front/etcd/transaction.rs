@@ -49,7 +49,7 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     let this = Arc::clone(&context);
     let translated = context.in_background_if(is_long, async move {
         let (command, branches) = translate(request, 1)?;
-        command.key_ranges().iter().try_for_each(|range| this.allow_range(range))?;
+        command.key_ranges().iter().try_for_each(|range| this.check_range_access(range))?;
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translated.await?;

@@ -13,7 +13,7 @@ use warp::{Filter, Rejection};
 
 use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
-use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
+use super::request::{HttpApi, Refused, RequestContext, bad_param, has_no_optional_headers};
 use super::routes::{self, Needed, Route};
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES};
@@ -131,7 +131,7 @@ fn dispatch<'a>(
     let deadline = start + timeout(route, &mut params)?;
     let node = &*api.shared.node;
     let pretty = *pretty;
-    let has_only_common_headers = has_only_common_headers(headers);
+    let has_no_optional_headers = has_no_optional_headers(headers);
     let encoding = match path.starts_with(routes::API_V1) {
         true => ValueEncoding::Base64,
         false => ValueEncoding::Text,
@@ -140,7 +140,7 @@ fn dispatch<'a>(
         api,
         node,
         headers,
-        has_only_common_headers,
+        has_no_optional_headers,
         path_param,
         params,
         deadline,

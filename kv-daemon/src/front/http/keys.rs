@@ -49,13 +49,13 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let Condition { if_match, if_none_match, .. } = condition::of_headers(context.headers)?;
     let origin = context.origin()?;
     let key = context.key()?;
-    context.allow_key(&key, Role::Read)?;
+    context.check_key_access(&key, Role::Read)?;
     match (wait, index) {
         (None, None) => {}
         (Some(wait), Some(index)) => {
             Box::pin(watch::wait_for_change(&mut context, &key, index, &wait)).await?;
         }
-        _ => return Err(bad_param("`wait` and `index` belong together".to_owned())),
+        _ => return Err(bad_param("give both `wait` and `index`, or neither".to_owned())),
     }
     let is_old = revision.is_some();
     let request = Request::Get { key: key.clone(), revision, level };
@@ -119,7 +119,7 @@ pub fn ask_in_background(
 /// JSON that contains the value.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let key = context.key()?;
-    context.allow_key(&key, Role::Write)?;
+    context.check_key_access(&key, Role::Write)?;
     let with_previous = context.params.take_flag("prev")?;
     let expiry = expiry(&mut context)?;
     let condition = write_condition(&mut context)?;
@@ -166,7 +166,7 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused
     let with_previous = context.params.take_flag("prev")?;
     let condition = write_condition(&mut context)?;
     let request = Request::Delete { key: context.key()?, condition };
-    context.allow(&request)?;
+    context.check_access(&request)?;
     if with_previous {
         return write_by_transaction(context, request, with_previous, Expiry::Never).await;
     }
@@ -302,7 +302,7 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
 fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refused> {
     let cas = context.params.take_number("cas")?;
     context.refuse_more_params()?;
-    if context.has_only_common_headers && cas.is_none() {
+    if context.has_no_optional_headers && cas.is_none() {
         return Ok(Condition::default());
     }
     Ok(Condition { retry_key: context.retry_key()?, ..condition::of_write(context.headers, cas)? })
@@ -327,7 +327,7 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
 
 /// The response without a body to a successful write, if the client prefers that.
 fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
-    if context.has_only_common_headers || !prefers(context.headers, "return=minimal") {
+    if context.has_no_optional_headers || !prefers(context.headers, "return=minimal") {
         return None;
     }
     let mut response = reply::empty(StatusCode::NO_CONTENT);

@@ -81,7 +81,7 @@ async fn ask(mut context: RequestContext<'_>, action: LeaseAction) -> Result<Ans
     context.refuse_more_params_or_conditions()?;
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);
     let request = Request::Lease { action, key, retry_key };
-    context.allow(&request)?;
+    context.check_access(&request)?;
     Ok(context.node.ask(request, context.deadline, origin).await?)
 }
 

@@ -43,7 +43,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let as_lines = accepts(context.headers, "application/x-ndjson");
     let query = list_query(&mut context, limit.filter(|_| !as_lines))?;
     context.refuse_more_params_or_conditions()?;
-    context.allow_range(&query.range)?;
+    context.check_range_access(&query.range)?;
     let origin = context.origin()?;
     if all_clusters && revision.is_some() {
         return Err(bad_param(
@@ -53,7 +53,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     if as_lines || separator.is_some() {
         if all_clusters || revision.is_some() || query.shape == ListShape::Count {
             return Err(bad_param(
-                "`scatter`, `rev` and `count` are not possible with `separator` or lines of JSON"
+                "`scatter`, `rev` and `count` are not possible with `separator` or NDJSON"
                     .to_owned(),
             ));
         }
@@ -63,7 +63,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
                 Box::pin(folder(context, query, *separator, level)).await
             }
             (Some(_), false) => Err(bad_param("`separator` is one ASCII character".to_owned())),
-            (Some(_), true) => Err(bad_param("lines of JSON have no `separator`".to_owned())),
+            (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
     let listed = if all_clusters {
@@ -77,7 +77,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
         let Answer::Listed(listed) = answer else { return Err(internal()) };
         listed
     };
-    let ownership = if all_clusters { None } else { shared_ownership(context.node) };
+    let ownership = if all_clusters { None } else { ownership_if_sharded(context.node) };
     let cluster = ownership.as_deref().map(Ownership::cluster);
     let page = PageJson { listed: &listed, cluster, encoding: context.encoding };
     let mut response = reply::json(StatusCode::OK, &page, context.pretty);
@@ -107,7 +107,7 @@ async fn folder(
     let (count, next) = (items.len(), next.as_deref().map(encode_cursor));
     let mut body =
         json!({ "items": items, "next": next, "count": count, "revision": store.revision() });
-    if let Some(ownership) = shared_ownership(context.node) {
+    if let Some(ownership) = ownership_if_sharded(context.node) {
         body["cluster"] = json!(ownership.cluster());
     }
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
@@ -147,7 +147,7 @@ async fn lines(
     });
     let mut response = warp::reply::stream(parts).into_response();
     response.headers_mut().insert(CONTENT_TYPE, LINES.clone());
-    if let Some(ownership) = shared_ownership(context.node) {
+    if let Some(ownership) = ownership_if_sharded(context.node) {
         let cluster = HeaderValue::from_str(ownership.cluster().as_str());
         response
             .headers_mut()
@@ -174,7 +174,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
     let then = vec![Operation::Delete(Keys::Range(range))];
     let request = Command { then, ..Command::default() }.into_request();
     let request = request.with_retry_key(context.retry_key()?);
-    context.allow(&request)?;
+    context.check_access(&request)?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let (deleted, revision) = if all_clusters {
         scatter::delete(node, request, deadline, origin).await?
@@ -183,7 +183,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
         scatter::deleted(&answer).ok_or_else(internal)?
     };
     let mut body = json!({ "deleted": deleted, "revision": revision });
-    if !all_clusters && let Some(ownership) = shared_ownership(node) {
+    if !all_clusters && let Some(ownership) = ownership_if_sharded(node) {
         body["cluster"] = json!(ownership.cluster());
     }
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
@@ -192,7 +192,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
 }
 
 /// This cluster's part of the shard map; `None` if no other cluster shares the keys.
-fn shared_ownership(node: &KvNode) -> Option<Arc<Ownership>> {
+fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
     let ownership = node.serving()?.store.ownership()?;
     (1 < ownership.shard_map().members().len()).then_some(ownership)
 }

@@ -27,7 +27,7 @@ use kv_client::tls::ClientTls;
 use kv_service::request::{Failure, Outcome, Reason};
 
 const CHANGE_BYTES_MAX: u64 = 16 << 10;
-/// How long the other voters may take to answer before one of them is removed.
+/// Before a voter is removed, how long to wait for answers from the remaining voters.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const VOTERS_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a request with `?wait` checks whether the change is complete.
@@ -49,7 +49,8 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 }
 
 /// `POST /cluster/nodes`: adds the node at an address. Answers 200 if the node already has its
-/// final role, otherwise 202. With `?wait`, the answer waits for the final role.
+/// final role (voter or read replica), otherwise 202. With `?wait`, the answer waits for the final
+/// role.
 pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let (wait, hops) = take_flag_and_hops(&mut context, "wait")?;
     let (request, body): (AddRequest, Bytes) = json_body(
@@ -170,7 +171,7 @@ pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused
     }
     let before = serving.handle.status();
     let Some(id) = lookup(&before, wanted)? else {
-        // Another node may lead by now and have added it, so look again after a barrier.
+        // A newer leader may have added the member, so look again after a read barrier.
         let barrier = serving.handle.read_barrier(Some(deadline)).await;
         let now = serving.handle.status();
         return match (barrier, lookup(&now, wanted)?) {
@@ -357,7 +358,8 @@ async fn change(
 }
 
 /// The response to a change: the member, with 200 if it has its final role, otherwise 202. Waits
-/// for the final role until `wait_until`, but not if that role depends on another node to be added.
+/// for the final role until `wait_until`, unless the member can get that role only after another
+/// node has been added.
 async fn response_to_change(
     node: &KvNode,
     serving: &Serving,
@@ -402,8 +404,8 @@ fn find(status: &NodeStatus, wanted: &str) -> Result<NodeId, Refused> {
     lookup(status, wanted)?.ok_or_else(|| no_member(status, wanted))
 }
 
-/// Like [`find`], but `None` if there is no such member. Refuses a name that two members have: one
-/// that lost its disk, and the node that replaces it.
+/// Like [`find`], but `None` if there is no such member. Refuses an ambiguous name: a member that
+/// lost its disk can have the same name as the node that replaces it.
 fn lookup(status: &NodeStatus, wanted: &str) -> Result<Option<NodeId>, Refused> {
     let id = hex_id::parse(wanted).map(NodeId);
     let members = status.core.membership.members();

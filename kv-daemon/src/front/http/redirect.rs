@@ -1,5 +1,5 @@
 //! Redirects a write of a key to the leader, if the client asks for that with `?redirect` or
-//! `Prefer: redirect`. Without such a request, a follower forwards the write itself.
+//! `Prefer: redirect`. By default, a follower forwards the write itself.
 
 use warp::http::header::LOCATION;
 use warp::http::{HeaderValue, StatusCode};
@@ -8,10 +8,10 @@ use super::keys::prefers;
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext};
 
-/// Whether the client asks for a redirect. Takes the parameter `redirect` from the request.
+/// Whether the client asks for a redirect. Consumes the query parameter `redirect`.
 pub fn is_wanted(context: &mut RequestContext<'_>) -> Result<bool, Refused> {
     Ok(context.params.take_flag("redirect")?
-        || (!context.has_only_common_headers && prefers(context.headers, "redirect")))
+        || (!context.has_no_optional_headers && prefers(context.headers, "redirect")))
 }
 
 /// The redirect to the same path and query at the leader. Returns `None` if this node leads or

@@ -50,7 +50,7 @@ pub struct RequestContext<'a> {
     pub headers: &'a HeaderMap,
     /// Whether the request has only common headers, such as `Host`. The most used handlers then
     /// skip looking up any other header.
-    pub has_only_common_headers: bool,
+    pub has_no_optional_headers: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
     /// The query parameters that no handler has taken yet. Any that are left over are refused.
@@ -83,20 +83,20 @@ impl<'a> RequestContext<'a> {
     }
 
     /// Refuses a request that the client may not send.
-    pub fn allow(&self, request: &Request) -> Result<(), Refused> {
+    pub fn check_access(&self, request: &Request) -> Result<(), Refused> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check(request)?))
     }
 
     /// Refuses the request unless the client has the `needed` role and may use `key`. Unlike
-    /// `allow`, this can be called before the request body is read.
-    pub fn allow_key(&self, key: &Bytes, needed: Role) -> Result<(), Refused> {
+    /// `check_access`, this can be called before the request body is read.
+    pub fn check_key_access(&self, key: &Bytes, needed: Role) -> Result<(), Refused> {
         let Some(access) = &self.access else { return Ok(()) };
         access.check_role(needed)?;
         Ok(access.check_range(&KeyRange::of_key(key))?)
     }
 
     /// Refuses to read keys that the client may not use.
-    pub fn allow_range(&self, range: &KeyRange) -> Result<(), Refused> {
+    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Refused> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_range(range)?))
     }
 
@@ -145,7 +145,7 @@ impl<'a> RequestContext<'a> {
     /// How many times the request was forwarded, and the epoch of the client's shard map, if it has
     /// one.
     pub fn origin(&self) -> Result<RequestOrigin, Refused> {
-        if self.has_only_common_headers {
+        if self.has_no_optional_headers {
             return Ok(RequestOrigin::default());
         }
         Ok(RequestOrigin {
@@ -179,7 +179,7 @@ impl<'a> RequestContext<'a> {
     }
 }
 
-pub fn has_only_common_headers(headers: &HeaderMap) -> bool {
+pub fn has_no_optional_headers(headers: &HeaderMap) -> bool {
     const COMMON: [HeaderName; 7] =
         [AUTHORIZATION, HOST, CONTENT_LENGTH, USER_AGENT, ACCEPT, CONTENT_TYPE, CONNECTION];
     headers.keys().all(|name| COMMON.contains(name))

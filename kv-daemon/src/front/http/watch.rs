@@ -59,7 +59,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
         Some(_) => return Err(bad_param("give `key` or a range, not both".to_owned())),
         None => range,
     };
-    context.allow_range(&range)?;
+    context.check_range_access(&range)?;
     let serving = context.serving()?;
     if serving.handle.status().restoring {
         return Err(Failure::without_outcome(Reason::Restoring).into());

@@ -1,11 +1,12 @@
-//! Where the other nodes are. The membership has their addresses, but it may be out of date: this
-//! node may lag behind, and another may have moved.
+//! Tracks the addresses of the other nodes. The membership lists them, but may be out of date: this
+//! node may lag behind, or another node may have moved.
 //!
-//! So a node that misses others calls them, and says who and where it is. The leader calls members
-//! that are silent, and a node without a leader calls all that it knows. This has three effects:
+//! So a node that does not hear from its peers *calls* them: it sends a hello request with its own
+//! identity and address. The leader calls members that are silent, and a node without a leader
+//! calls every address it knows. This has three effects:
 //! - a node learns the address of a leader or candidate that is not in its log yet;
 //! - a node that has moved is found, and the leader records its new address;
-//! - a node that has lost its disk learns that a cluster expects it, and forms no new one.
+//! - a node that has lost its disk learns that a cluster expects it, and forms no new cluster.
 
 use std::collections::BTreeMap;
 use std::thread::{self, ScopedJoinHandle};
@@ -23,26 +24,28 @@ use crate::types::{ClusterId, NodeId};
 
 /// The pause between two calls to the same address. It has to be shorter than
 /// [`listen_time`](crate::bootstrap::listen_time), or a node that has lost its disk could start
-/// between two calls and form a new cluster. That is also why no call waits for an earlier one.
+/// between two calls and form a new cluster. For the same reason, a call never waits for an earlier
+/// call to finish.
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many calls to one address may be in progress. Each has a thread.
 const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// How many addresses are remembered. Removed members count too.
 const FOUND_MAX: usize = 4 * MEMBERS_MAX;
 
-/// The addresses that nodes have stated themselves.
+/// The addresses that nodes have reported for themselves.
 #[derive(Default)]
 pub(super) struct FoundAddresses {
-    /// The newest last.
+    /// Ordered from oldest to newest.
     nodes: Vec<Found>,
-    /// The last other cluster that took this node for one of its members.
+    /// The last other cluster that mistook this node for one of its members.
     foreign: Option<ClusterId>,
 }
 
 struct Found {
     id: NodeId,
     address: String,
-    /// Its address in the membership at that time. Once that changes, it is the newer one.
+    /// The node's address in the membership when `address` was reported. If the membership has a
+    /// different address later, that address is newer and takes precedence.
     listed: Option<String>,
 }
 
@@ -57,7 +60,7 @@ impl FoundAddresses {
 }
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
-    /// A node has said that this is its address.
+    /// Records the address that node `id` has reported for itself.
     pub(super) fn found_at(&self, id: NodeId, address: String) {
         let status = self.node.get().map(Handle::status);
         let listed = status.and_then(|it| Some(it.core.membership.member(id)?.address.clone()));
@@ -69,7 +72,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         nodes.push(Found { id, address, listed });
     }
 
-    /// Warns, once, that another cluster expects one of its members here.
+    /// Warns, once, that another cluster expects one of its members at this node's address.
     pub(super) fn report_foreign_caller(&self, caller: &Caller) {
         if lock(&self.found).foreign.replace(caller.cluster) != Some(caller.cluster) {
             log::warn!(
@@ -116,7 +119,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
                 }
                 call_at = Instant::now() + CALL_INTERVAL;
             }
-            // This also returns when the node ends, because that is an event.
+            // Stopping the node sends an event, so this wait does not delay shutdown.
             events.recv_timeout(call_at.saturating_duration_since(Instant::now()));
         }
     });
@@ -144,7 +147,7 @@ fn to_call<S: StateMachine, T: MemberTransport>(
     addresses
 }
 
-/// Says hello at an address, and remembers which node of our cluster is there.
+/// Sends a hello request. If a node of our cluster answers, records the address it reports.
 fn call<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     address: &str,
@@ -156,7 +159,7 @@ fn call<S: StateMachine, T: MemberTransport>(
     }
 }
 
-/// The leader records the address of a member that answers at another one than is listed.
+/// On the leader: updates the membership if a responsive member has moved to a new address.
 fn record_new_address<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     node: &Handle<S>,
@@ -173,7 +176,7 @@ fn record_new_address<S: StateMachine, T: MemberTransport>(
     });
     if let Some((id, member)) = moved {
         let deadline = Some(Instant::now() + CHANGE_TIMEOUT);
-        // The calls must not wait for this. If it fails, the next round tries again.
+        // The calls must not wait for the result. If the change fails, the next round tries again.
         drop(node.change_membership(MembershipChange::Update { id, member }, deadline));
     }
 }

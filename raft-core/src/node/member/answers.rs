@@ -17,7 +17,7 @@ use crate::state_machine::StateMachine;
 use crate::transport::MemberTransport;
 use crate::types::NodeId;
 
-/// How long the other voters may take to answer before one of them is removed.
+/// Before a voter is removed, how long to wait for answers from the remaining voters.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn answer<S: StateMachine, T: MemberTransport>(
@@ -43,8 +43,8 @@ pub(super) fn answer<S: StateMachine, T: MemberTransport>(
     }
 }
 
-/// Remembers where the caller is. If it expects a member here and this node is new, then this node
-/// was that member, and has lost its disk.
+/// Records the caller's address. If the caller expects a member at this node's address and this
+/// node has no cluster, then this node was that member and has lost its disk.
 fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
     match (member.cluster.get(), &member.bootstrap) {
         (Some(cluster), _) if *cluster != caller.cluster => {
@@ -62,7 +62,8 @@ fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, cal
     member.found_at(caller.identity.node_id, caller.identity.address);
 }
 
-/// Adds a node if this one leads, and otherwise passes the request on to the leader, once.
+/// Adds the node `new` if this node is the leader. Otherwise forwards the request to the leader,
+/// unless it was already forwarded.
 fn add<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     new: Identity,
@@ -118,7 +119,7 @@ pub(super) fn remove<S: StateMachine, T: MemberTransport>(
 ) -> Answer {
     let Some(node) = as_leader(member, leader) else { return not_leader(member) };
     let (began, asked_at) = (Instant::now(), node.now());
-    // Another node may lead by now, and have added it.
+    // Confirm that our membership is current: a newer leader may have added `id`.
     if node.read_barrier(Some(began + CHANGE_TIMEOUT)).wait().is_err() {
         return not_leader(member);
     }
@@ -147,7 +148,7 @@ pub(super) fn remove<S: StateMachine, T: MemberTransport>(
         }
     }
     match change(node, MembershipChange::Remove(id)) {
-        // If that was a joint membership, the leader appends another one.
+        // Only the joint membership is committed. The leader still has to commit the final one.
         Answer::Done if node.status().core.committed_membership.contains(id) => {
             Answer::NotNow("the removal has begun".to_owned())
         }
@@ -166,7 +167,7 @@ fn change<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer
     }
 }
 
-/// The running node, if it is the one that the sender takes for the leader.
+/// Returns the running node if its id is `leader`, the node that the sender believes leads.
 fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
     member.node.get().filter(|node| node.id() == leader)
 }

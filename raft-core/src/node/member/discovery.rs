@@ -1,5 +1,5 @@
-//! How a node with a new directory finds its cluster: it sends the questions of a [`Bootstrap`], and
-//! asks to be added when that says so. It decides nothing itself.
+//! How a node with a new directory finds its cluster: it sends hello requests (asking peers for
+//! their identity and state) and requests to be added. [`Bootstrap`] makes all decisions.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
@@ -47,7 +47,7 @@ pub(super) fn begin(
     bootstrap.with_wording(Wording::OPTIONS)
 }
 
-/// Asks until there is a final decision, or the time is up.
+/// Queries the peers until there is a final decision, or `join_timeout` expires.
 pub(super) fn run<S: StateMachine, T: MemberTransport>(
     member: &Arc<MemberNode<S, T>>,
     bootstrap: &Mutex<Bootstrap>,
@@ -55,11 +55,11 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
 ) -> Result<BootstrapDecision, OpenError> {
     let clock = member.clock;
     let votes = !matches!(options.discovery, Discovery::JoinAsReader(_));
-    // Bounded, because there is one question at a time to each peer, and one request to be added.
+    // The channel stays small: only one hello per peer and one request to be added are in flight.
     let (answers, answered) = mpsc::channel();
     let send = |request: Question<S, T>| {
         let (member, answers) = (Arc::clone(member), answers.clone());
-        // Nobody takes the answer if the decision was made in the meantime.
+        // Sending fails harmlessly if the decision was made in the meantime.
         let run = move || drop(answers.send(request(&member)));
         thread::Builder::new().name("member".to_owned()).spawn(run).map_err(OpenError::Thread)
     };
@@ -104,7 +104,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
     }
 }
 
-/// Asks a member to add this node. The error says why it has not.
+/// Asks a member to add this node. The error says why the node was not added.
 fn request_admission<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     address: &str,

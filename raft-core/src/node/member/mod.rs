@@ -52,14 +52,16 @@ use crate::types::{ClusterId, NodeId};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long another node may take to say who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the leader may take to add or remove a member, and how long others wait for that.
+/// The leader has `CHANGE_TIMEOUT` to add or remove a member. The node that requested the change
+/// waits `CHANGE_ANSWER_TIMEOUT` for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The leader may take two election timeouts to append a batch, at least this long, and a second more
-/// for each MiB. By then a leader that hangs has been replaced.
+/// The minimum timeout for forwarding a batch to the leader. The timeout is two election timeouts
+/// or this minimum, whichever is longer, plus one second per MiB. By then a hung leader has been
+/// replaced.
 const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The longest answer of another node. Its texts may be quoted in our own answers, which have a
-/// limit too. The positions of a full batch take less than a fifth of this.
+/// The size limit for an answer from another node. Our own answers may quote its error texts, and
+/// are limited in size too. The answer to a full batch needs less than a fifth of this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often the status is checked while a change of the membership is awaited.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -68,12 +70,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 struct MemberNode<S: StateMachine, T> {
     me: Identity,
     transport: T,
-    /// The other addresses in its options.
+    /// The addresses of the other nodes, from `MemberOptions`.
     peers: Vec<PeerSpec>,
     election_timeout: Duration,
     /// The clock of `bootstrap`.
     clock: Clock,
-    /// Set if the data directory was fresh.
+    /// Set if the data directory belonged to no cluster at startup.
     bootstrap: Option<Mutex<Bootstrap>>,
     /// Set when the cluster is stored in the data directory.
     cluster: OnceLock<ClusterId>,
@@ -105,7 +107,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// No acknowledged command is lost as long as a majority of the voters keeps its directory.
     /// Never start a node on a *copy* of a directory, or on an old backup of it: it would have
-    /// forgotten its votes. Use an empty one.
+    /// forgotten its votes. Use an empty directory instead.
     ///
     /// `state` is the state before the first command. [The top of the crate](crate) has an example.
     pub fn open_member(
@@ -177,7 +179,8 @@ impl<S: StateMachine> Node<S> {
 }
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
-    /// Finds a cluster if the directory has none, and starts the node. The transport listens.
+    /// Finds a cluster if the directory has none, and starts the node. The transport must already
+    /// be listening.
     fn start(
         self: &Arc<Self>,
         mut dir: DataDir,
@@ -196,7 +199,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             Discovery::Form(_) => (&self.peers[..], &[][..]),
             Discovery::Join(_) | Discovery::JoinAsReader(_) => (&[][..], &self.peers[..]),
         };
-        // `addresses` has the leader record a new address.
+        // Only the warning is used: `addresses::run` tells the leader if our address has changed.
         let restart = check_restart(&self.me, peers, join, &opened.membership(), Wording::OPTIONS);
         if let Some(warning) = restart.warning {
             log::warn!("{warning}");
@@ -274,7 +277,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
     }
 
-    /// Takes a batch of submitted commands to the leader.
+    /// Sends a batch of submitted commands to the leader.
     fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> Placement {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
         let for_bytes = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);

@@ -15,16 +15,17 @@ pub struct MemberOptions {
     /// How a node with a new directory finds its cluster. A node that has data uses the members in
     /// its log, and these addresses only to look for members that have moved.
     pub discovery: Discovery,
-    /// A name for people, in logs and in the membership: 1 to 63 bytes, different for each member,
-    /// and the same at each start. Default: the node's id. A node that has lost its disk *and* its
-    /// address replaces the member with its name, once that has been silent for 30 s.
+    /// A human-readable name, used in logs and in the membership: 1 to 63 bytes, different for each
+    /// member, and the same at each start. Default: the node's id. A node that has lost its disk
+    /// *and* its address replaces the member with its name, once that member has been silent for 30
+    /// s.
     pub name: Option<String>,
     /// How long a node with a new directory tries to form or join a cluster. Default 60 s.
-    /// [`Duration::MAX`]: for ever.
+    /// [`Duration::MAX`]: no limit.
     pub join_timeout: Duration,
-    /// How long a node with a new directory waits before it agrees to form a cluster, because it may
-    /// be a member that has lost its disk, and the others may be about to call. Default: 700 ms and
-    /// two election timeouts, which is 1.5 s. Zero is for tests.
+    /// How long a node with a new directory waits before it agrees to form a cluster. The node may
+    /// be a member that has lost its disk, so its old cluster needs time to contact it. Default:
+    /// 700 ms plus two election timeouts, 1.5 s in total. Zero is for tests.
     pub form_after: Option<Duration>,
     /// Timeouts, limits and sizes.
     pub node: NodeOptions,
@@ -43,24 +44,27 @@ pub enum Discovery {
 }
 
 impl MemberOptions {
-    /// For the first members of a cluster. Give each the same list: the addresses of all of them,
-    /// its own included. The cluster forms when all have been started once; after that a majority is
-    /// enough. A list with only the node's own address forms a cluster of one, which others can join.
+    /// For the first members of a cluster. Give every node the same list: the addresses of all
+    /// first members, including its own. The cluster forms when all have been started once; after
+    /// that a majority is enough. A list with only the node's own address forms a cluster of one,
+    /// which others can join.
     ///
-    /// Once they have, put them on the list too. Otherwise, if this node loses its disk while they are
-    /// down, nothing tells it that it had a cluster, and it forms a new, empty one.
+    /// After other nodes have joined a cluster of one, add their addresses to the first node's
+    /// list. Without them, if that node loses its disk while the other nodes are down, it cannot
+    /// learn that it had a cluster, and forms a new, empty cluster.
     pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Form(owned(members)))
     }
 
-    /// For a node that is added to a running cluster: the addresses of one or more members. The node
-    /// gets all data, and then becomes a voter. Only a cluster of one waits for two new nodes, because
-    /// two voters would stop when either fails.
+    /// For a node that is added to a running cluster. Pass the addresses of one or more members.
+    /// The node gets all data, and then becomes a voter. Exception: a cluster with a single voter
+    /// promotes new nodes only once there are two, because a cluster of two voters stops when
+    /// either fails.
     pub fn join(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Join(owned(members)))
     }
 
-    /// The defaults, with this way to find the cluster.
+    /// The default options, with the given `discovery`.
     pub fn new(discovery: Discovery) -> MemberOptions {
         MemberOptions {
             discovery,
@@ -71,7 +75,7 @@ impl MemberOptions {
         }
     }
 
-    /// The addresses without the node's `own`, or what is wrong with them.
+    /// Validates the configured addresses, and returns all except `own`, this node's address.
     pub(super) fn peers(&self, own: &str) -> Result<Vec<PeerSpec>, OpenError> {
         let (Discovery::Form(all) | Discovery::Join(all) | Discovery::JoinAsReader(all)) =
             &self.discovery;

@@ -1,6 +1,6 @@
-//! The requests between members and their answers, as bytes. A request is an encoded head, followed
-//! by the commands of a batch; an answer is a head alone. The transport has checked that the bytes
-//! are complete and unchanged.
+//! The requests between members and their answers, as bytes. A request is an encoded `Request`,
+//! followed by the raw commands if it carries a batch; an answer is just an encoded `Answer`. The
+//! transport has checked that the bytes are complete and unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,12 @@ use crate::types::{ClusterId, LogPosition, NodeId};
 /// Variants are numbered in this order: add new ones at the end.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Who are you? A node that has a cluster also says who it is.
+    /// Who are you? A sender that belongs to a cluster also identifies itself.
     Hello(Option<Caller>),
     /// Add this node to your cluster.
     Admit { node: Identity, votes: bool, is_forwarded: bool },
-    /// Remove a member. `leader` is the node that is meant: another may have its address by now.
+    /// Remove a member. `leader` is the intended recipient; a different node may have taken over
+    /// its address.
     Remove { leader: NodeId, id: NodeId },
     /// Append the commands that follow, which have these lengths.
     Place { leader: NodeId, lengths: Vec<u64> },
@@ -29,7 +30,7 @@ pub(super) enum Request {
 pub(super) struct Caller {
     pub(super) identity: Identity,
     pub(super) cluster: ClusterId,
-    /// Whether its membership lists the address that it calls.
+    /// Whether the caller's membership lists the address that the request was sent to.
     pub(super) expects_member: bool,
 }
 
@@ -44,7 +45,7 @@ pub(super) enum Answer {
     Placed(Vec<Result<LogPosition, ProposalRefusal>>),
 }
 
-/// A [`Hello`], whose own serde attributes are for JSON.
+/// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FlatHello {
     identity: Identity,
@@ -63,8 +64,8 @@ impl Request {
         bytes.freeze()
     }
 
-    /// The request, and its commands. Each is copied, because a slice would keep all of `bytes` in
-    /// memory for as long as its entry exists.
+    /// Returns the request and its commands. Each command is copied, because a slice would keep all
+    /// of `bytes` in memory for as long as its entry exists.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Request, Vec<Bytes>), Malformed> {
         let (request, used) = decode_head(bytes, "a request")?;
         let (mut rest, mut commands) = (&bytes[used..], Vec::new());
@@ -101,7 +102,7 @@ impl Answer {
         decode_value(bytes, "an answer")
     }
 
-    /// The text for an answer that is not the one that was hoped for.
+    /// The error text for a refusal, or for an answer of the wrong kind.
     pub(super) fn unexpected(self) -> String {
         match self {
             Answer::Refused(why) | Answer::NotNow(why) => why,

@@ -54,9 +54,10 @@ struct SendingFile {
     has_begun: bool,
 }
 
-/// How many files stay open for sending, so that they are not verified again for each chunk. A file
-/// of up to 2 MiB can be sent to its end even if it is removed in the meantime. A larger one is
-/// truncated when it is removed, and its transfer begins again with a newer snapshot.
+/// How many files stay open for sending, so that they are not verified again for each chunk.
+///
+/// Being open does not protect a large file from removal, because removing truncates it slice by
+/// slice (`disk::SLICE_BYTES`). Its transfer then begins again with a newer snapshot.
 const SENDING_MAX: usize = 2;
 
 impl SnapshotStore {

@@ -1,4 +1,4 @@
-//! The checks of messages.
+//! Conformance checks for how a transport delivers Raft messages.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,16 +17,18 @@ use crate::write::SnapshotMeta;
 
 /// A message may be lost, so it is sent again after this time.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
-/// This many appends of 1 MiB are sent to a peer that takes none. No queue should hold them all.
+/// This many appends of 1 MiB are sent to a peer that has stopped reading. No queue should hold
+/// them all.
 const FLOOD: u64 = 1024;
 const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
 
-/// A recorder with its transport. Dropping it ends both, as if their process had ended.
+/// A `Recorder` (a fake node that records messages) with its transport. Dropping it ends both, as
+/// if their process had ended.
 struct Process(Arc<Recorder>);
 
-/// Checks the rules for messages, also of a transport that carries no requests. `start` connects a
-/// new transport to the node, and returns it with its address. Dropping the transport must close it.
-/// The nodes have the ids 1 and 2.
+/// Checks the rules for delivering messages. The transport need not support requests. `start`
+/// connects a new transport to the node, and returns the transport with its address. Dropping the
+/// transport must close its connections. The nodes have the ids 1 and 2.
 pub fn check_messages<T: Transport>(
     mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
 ) -> Result<(), BrokenRule> {
@@ -53,8 +55,8 @@ pub fn check_messages<T: Transport>(
     )
 }
 
-/// Checks what a transport *may* do: that it calls [`Endpoint::peer_down`] at a follower when the
-/// process of its leader ends. `start` is as for [`check_messages`].
+/// Checks an *optional* feature: that the transport calls [`Endpoint::peer_down`] at a follower
+/// when the process of its leader ends. `start` is as for [`check_messages`].
 pub fn check_peer_down<T: Transport>(
     mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
 ) -> Result<(), BrokenRule> {
@@ -92,7 +94,8 @@ fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
     ensure(lock(&two.0.received).iter().all(|it| sent.contains(it)), "only what was sent arrives")
 }
 
-/// The thread that brings appends to `two` does not return, as if the state machine were busy.
+/// Blocks the thread that delivers appends to `two`, as a busy state machine would. Checks that
+/// `send` still returns, heartbeats still arrive, and queues stay bounded.
 fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
     let command = Bytes::from(vec![7; 1 << 20]);
     let flood = 100..100 + FLOOD;
@@ -127,7 +130,7 @@ impl Process {
         returns(rule, move || node.send(messages))
     }
 
-    /// Sends a message until it has arrived at `other`, and its reply here.
+    /// Sends a message until it has arrived at `other`, and the reply has arrived at `self`.
     fn exchange(&self, other: &Process, rule: &str, message: &Message) -> Result<(), BrokenRule> {
         let reply = reply_to(message);
         self.send_until(rule, message, || {
@@ -162,7 +165,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.0.is_held.store(false, Ordering::SeqCst);
         let node = Arc::clone(&self.0);
-        // A transport that is stuck in `send` has broken a rule already.
+        // A transport that is stuck in `send` has already failed a check, so ignore the result.
         let _ = returns("", move || {
             let transport = lock(&node.transport).take();
             drop(transport);

@@ -7,9 +7,10 @@
 //! # Ok::<(), conformance::BrokenRule>(())
 //! ```
 //!
-//! The checks connect transports to nodes that only record and answer. They take a second or two,
-//! and up to 20 s to find that something never happens. They expect a network that works, as on one
-//! machine: they cannot show what a transport does when it is partitioned or gets damaged bytes.
+//! The checks connect transports to stub nodes that only record what arrives and answer requests.
+//! They take a second or two, or up to 20 s if an expected event never happens. They expect a
+//! network that works, as on one machine: they cannot show what a transport does when it is
+//! partitioned or gets damaged bytes.
 
 mod messages;
 mod recorder;
@@ -25,7 +26,7 @@ pub use messages::{check_messages, check_peer_down};
 use super::{Endpoint, MemberTransport, Transport};
 use crate::message::Message;
 
-/// What has not happened after this time never will.
+/// How long a check waits for an expected event before it fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The rule that a transport has broken.
@@ -41,11 +42,11 @@ pub fn check_member_transport<T: MemberTransport>(
     requests::check_requests(bind)
 }
 
-/// Lets a [`MemberTransport`] listen, in the form that [`check_messages`] and [`check_peer_down`]
-/// need: it is closed when it is dropped.
+/// Makes a [`MemberTransport`] listen. Returns its address and a wrapper that closes the transport
+/// when dropped, as [`check_messages`] and [`check_peer_down`] require.
 ///
 /// # Panics
-/// When it cannot listen.
+/// If the transport cannot listen.
 pub fn listen<T: MemberTransport>(
     transport: T,
     node: Arc<dyn Endpoint>,
@@ -82,7 +83,8 @@ fn eventually(rule: &str, mut holds: impl FnMut() -> bool) -> Result<(), BrokenR
     Ok(())
 }
 
-/// Runs `work` on another thread, so that a transport that blocks breaks a rule instead of the test.
+/// Runs `work` on another thread, so that a blocking transport is reported as a broken rule instead
+/// of hanging the test.
 fn returns<R: Send + 'static>(
     rule: &str,
     work: impl FnOnce() -> R + Send + 'static,

@@ -1,4 +1,4 @@
-//! The node to which the checks connect a transport: it records what arrives, and answers it.
+//! A fake node for the transport conformance checks: it records what arrives, and answers it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::node::lock;
 use crate::transport::{Endpoint, Transport};
 use crate::types::{ClusterId, Index, NodeId};
 
-/// The request that is answered only when the node is released.
+/// The request that is answered only once `Recorder::is_held` is cleared.
 pub(super) const SLOW: &[u8] = b"slow";
 
 pub(super) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
@@ -31,9 +31,9 @@ pub(super) struct Recorder {
     pub(super) received: Mutex<Vec<Message>>,
     pub(super) requests: Mutex<Vec<Bytes>>,
     pub(super) down: Mutex<Vec<NodeId>>,
-    /// While set, threads that bring an append or the slow request do not return.
+    /// While set, threads that deliver an append or the `SLOW` request are blocked.
     pub(super) is_held: AtomicBool,
-    /// Whether a thread was kept like this.
+    /// Whether `is_held` has ever blocked a thread.
     pub(super) has_held: AtomicBool,
 }
 
@@ -94,7 +94,7 @@ impl Endpoint for Recorder {
         }
     }
 
-    /// The request, backwards.
+    /// Answers with the bytes of the request in reverse order.
     fn answer(&self, request: Bytes) -> Bytes {
         lock(&self.requests).push(request.clone());
         if request == SLOW {
@@ -108,7 +108,7 @@ impl Endpoint for Recorder {
     }
 }
 
-/// What a node could reply to a message.
+/// A plausible reply to `message`, or `None` if that kind of message has no reply.
 pub(super) fn reply_to(message: &Message) -> Option<Message> {
     let Message { from, to, term, id, .. } = *message;
     let body = match &message.body {

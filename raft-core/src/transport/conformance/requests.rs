@@ -1,4 +1,4 @@
-//! The checks of requests.
+//! Checks that a transport follows the rules for requests (see `transport/mod.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,9 +44,9 @@ pub(super) fn check_requests<T: MemberTransport>(
     let arrived = lock(&node.requests).clone();
     let is_first = |(at, request): (usize, &Bytes)| !arrived[..at].contains(request);
     ensure(arrived.iter().enumerate().all(is_first), "a request arrives at most once")?;
-    let is_honest =
+    let error_fits =
         matches!(slow, Err(RequestError::NoAnswer(_))) || !arrived.contains(&SLOW.into());
-    ensure(is_honest, "`NotSent` means that the request never arrives")?;
+    ensure(error_fits, "`NotSent` means that the request never arrives")?;
 
     drop(asked);
     eventually("`close` drops the endpoint", || Arc::strong_count(&node) == 1)?;

@@ -32,7 +32,7 @@ pub(super) enum Purpose {
 }
 
 /// A connection whose reads and writes together end at a deadline, however slowly bytes arrive.
-/// It is read only when bytes are expected, so its end is an error.
+/// Callers read only when they expect bytes, so end of stream is an error.
 pub(super) struct Timed<'a> {
     stream: &'a TcpStream,
     began: Instant,
@@ -60,7 +60,7 @@ pub(super) fn open(
     Ok(stream)
 }
 
-/// The other half of [`open`].
+/// Performs the acceptor's side of the handshake that [`open`] starts.
 pub(super) fn accept(
     stream: &TcpStream,
     access: &Access,
@@ -144,11 +144,11 @@ mod proof {
             || io::Error::other("the other end has another secret: give all members the same");
         let mut proof = [0; 32];
         from.read_exact(&mut proof).map_err(|error| match error.kind() {
-            // This is how the acceptor refuses.
+            // The acceptor rejects a wrong proof by closing the connection.
             io::ErrorKind::UnexpectedEof => refused(),
             _ => error,
         })?;
-        // This takes the same time wherever the bytes differ.
+        // `verify_slice` compares in constant time.
         mac(secret, role, greetings).verify_slice(&proof).map_err(|_| refused())
     }
 
@@ -163,7 +163,8 @@ impl Timed<'_> {
         Timed { stream, began: Instant::now(), timeout }
     }
 
-    /// Repeats a read or write, which is given the time that is left, until it ends in time.
+    /// Calls `attempt` (a read or write) with the remaining time. Retries after a timeout or an
+    /// interruption until the deadline has passed.
     fn within(&self, mut attempt: impl FnMut(Duration) -> io::Result<usize>) -> io::Result<usize> {
         loop {
             let left = self.timeout.saturating_sub(self.began.elapsed());

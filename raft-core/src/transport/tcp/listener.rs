@@ -19,19 +19,20 @@ use crate::node::lock;
 use crate::transport::Endpoint;
 use crate::types::NodeId;
 
-/// Three for the messages of each member, and some for its requests. More are closed at once.
+/// Each member needs three connections for messages and a few for requests. Connections beyond this
+/// limit are closed at once.
 const CONNECTIONS_MAX: usize = 8 * MEMBERS_MAX;
 const READ_BYTES: usize = 64 << 10;
 /// A buffer that has grown beyond this is released once it is empty.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// The pauses before each attempt to connect to a peer whose connection broke. A dying process may
-/// still accept connections for a moment after its others broke.
+/// still accept connections for a moment after its existing connections broke.
 const PROBE_PAUSES_MILLIS: [u64; 4] = [0, 5, 20, 60];
 
 /// The listening socket, and the connections that it has accepted.
 pub(super) struct Listener {
     local: SocketAddr,
-    /// Here until the thread takes it.
+    /// `None` once the accept thread has taken the socket, or after `close`.
     socket: Mutex<Option<TcpListener>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     accepted: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
@@ -56,7 +57,8 @@ impl Listener {
         Listener { local, socket, thread: Mutex::default(), accepted: Mutex::default() }
     }
 
-    /// Frees the port, and closes the accepted connections. The node must have been removed.
+    /// Frees the port, and closes the accepted connections. Clear `Shared::node` first, so that the
+    /// accept thread exits.
     pub(super) fn close(&self) {
         drop(lock(&self.socket).take());
         let mut own = self.local;
@@ -65,7 +67,8 @@ impl Listener {
             SocketAddr::V4(_) => own.set_ip(Ipv4Addr::LOCALHOST.into()),
             SocketAddr::V6(_) => own.set_ip(Ipv6Addr::LOCALHOST.into()),
         }
-        // Only a connection wakes a thread that waits for one. It is refused if another has done so.
+        // Connect to our own port to wake the thread that is blocked in `accept`. A refusal means
+        // that another connection has already woken it, and it has exited.
         let wake = || match TcpStream::connect_timeout(&own, Duration::from_secs(1)) {
             Ok(_) => true,
             Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
@@ -118,7 +121,8 @@ fn serve(shared: &Shared, stream: &TcpStream) {
         _ => read_messages(shared, stream, &mut peer),
     });
     if let (Err(error), Ok(from)) = (served, stream.peer_addr()) {
-        // Connections break whenever a peer stops, and strangers must not fill the log.
+        // Connections break whenever a peer stops, and unknown clients must not flood the log. So
+        // warn only about invalid data.
         let is_damage = error.kind() == io::ErrorKind::InvalidData;
         let level = if is_damage { log::Level::Warn } else { log::Level::Debug };
         log::log!(level, "closing the connection from {from}: {error}");
@@ -135,7 +139,7 @@ fn read_messages(
     mut stream: &TcpStream,
     peer: &mut Option<NodeId>,
 ) -> io::Result<()> {
-    // The sender pings, and gives up first.
+    // The sender pings regularly and has a shorter timeout, so it notices a failure first.
     stream.set_read_timeout(Some(shared.options.timeout * 5))?;
     stream.set_write_timeout(Some(shared.options.timeout))?;
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
@@ -161,7 +165,7 @@ fn read_messages(
             let decoded = decoder.decode(&mut buffer);
             let decoded = decoded.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
             let Some((cluster, message)) = decoded else { break };
-            // Others are for a node that had this address before.
+            // Drop messages meant for a node that had this address before.
             if node.cluster() == Some(cluster) && node.id() == message.to {
                 *peer = Some(message.from);
                 messages.push(message);

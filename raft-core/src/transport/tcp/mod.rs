@@ -8,8 +8,8 @@
 //! | three to each peer | messages in one direction: votes and heartbeats, appends, snapshots | `sender.rs`, `listener.rs` |
 //! | as many as are needed at once | requests and their answers, one after the other | `requests.rs` |
 //!
-//! Each has its own thread at the receiver, and those for messages also at the sender. Nothing here
-//! makes a decision of Raft.
+//! Each connection has its own thread at the receiver. Message connections also have a thread at
+//! the sender. This module contains no Raft logic.
 
 mod handshake;
 mod listener;
@@ -64,11 +64,11 @@ pub struct TcpOptions {
     /// Who may connect. Default: [`Access::Loopback`].
     pub access: Access,
     /// How long connecting may take, and how long a peer may be silent before its connection is
-    /// replaced. Default 1 s, at least 500 ms. Shorter: connections over a slow network are closed
-    /// without need. Longer: a peer is reached later after a network failure.
+    /// replaced. Default 1 s, at least 500 ms. A smaller value may close working connections on a
+    /// slow network. A larger value delays reconnecting after a network failure.
     pub timeout: Duration,
-    /// How many bytes of messages may wait for one connection; more are dropped. Default 16 MiB. A
-    /// single message is always accepted. Should be larger than
+    /// How many bytes of messages may wait for one connection; more are dropped. Default 16 MiB. An
+    /// empty queue accepts a message of any size. Should be larger than
     /// [`Config::inflight_bytes_max`](crate::config::Config::inflight_bytes_max).
     pub queue_bytes_max: u64,
 }
@@ -78,7 +78,7 @@ pub struct TcpOptions {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Access {
-    /// Every process on this machine. The transport refuses to listen on other than a loopback
+    /// Every process on this machine. The transport refuses to listen on anything but a loopback
     /// address.
     #[default]
     Loopback,
@@ -90,10 +90,11 @@ pub enum Access {
     /// challenges); the secret itself is never sent. This keeps out strangers who can connect to the
     /// port, and nodes of other clusters.
     ///
-    /// It does **not** encrypt, and does not protect the bytes after the handshake. Whoever can read
-    /// the traffic sees all data. Whoever can change or redirect it, or can listen at a member's
-    /// address, can take over a connection. And a stranger can still use up the connections that a
-    /// node accepts. If that matters, use a VPN such as WireGuard, or a transport with TLS.
+    /// The transport does **not** encrypt, and does not protect the bytes after the handshake.
+    /// Whoever can read the traffic sees all data. Whoever can change or redirect it, or can listen
+    /// at a member's address, can take over a connection. And a stranger can still use up the
+    /// connections that a node accepts. If that matters, use a VPN such as WireGuard, or a
+    /// transport with TLS.
     #[cfg(feature = "secret")]
     Secret(Vec<u8>),
 }
@@ -109,7 +110,7 @@ struct Shared {
     idle: requests::IdleConnections,
 }
 
-/// How often the sender of messages shows that it is there, and checks that the receiver is.
+/// How often the sender of messages pings, and checks that the receiver is still alive.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Sent between two frames. No frame begins like this, because its length would be 0.
 const PING: [u8; 4] = [0; 4];
@@ -266,15 +267,15 @@ fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
             Err(error) => errors.push(error),
         }
     }
-    let telling = errors.into_iter().max_by_key(|error| match error.kind() {
+    let most_relevant = errors.into_iter().max_by_key(|error| match error.kind() {
         AddrNotAvailable => 0,
         ConnectionRefused => 1,
         _ => 2,
     });
-    Err(telling.unwrap_or_else(|| io::Error::other("the host has no IP address")))
+    Err(most_relevant.unwrap_or_else(|| io::Error::other("the host has no IP address")))
 }
 
-/// Whether a read or write has only waited for as long as it was allowed to.
+/// Whether a read or write merely timed out or was interrupted, so that it can be retried.
 fn has_timed_out(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut | Interrupted)

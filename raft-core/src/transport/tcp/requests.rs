@@ -1,4 +1,4 @@
-//! Requests and their answers. A connection carries one at a time, and is kept for the next one. No
+//! Requests and their answers. A connection carries one request at a time, and is then reused. No
 //! request is ever sent twice.
 //!
 //! ```text
@@ -19,12 +19,12 @@ use crate::membership::MEMBERS_MAX;
 use crate::node::lock;
 use crate::transport::RequestError;
 
-/// How long a connection is kept for the next request. On an older one it is more likely that the
-/// network has failed meanwhile, and then the fate of the request would be unknown.
+/// How long a connection is kept for the next request. The longer a connection is idle, the more
+/// likely it has broken unnoticed, and then the outcome of the request would be unknown.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 /// How long the answering side waits for the whole next request, and to write an answer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Shorter records are copied, so that they are written with one system call.
+/// Up to this many bytes are copied behind the header, so a short record takes one system call.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// The connections that wait for the next request: address, connection, and since when.
@@ -110,7 +110,7 @@ fn read_record(from: &mut impl Read) -> io::Result<Bytes> {
     from.read_exact(head.as_flattened_mut())?;
     let [len, crc] = head.map(u32::from_le_bytes);
     check_len(len as usize)?;
-    // It grows with what arrives, not with what was announced.
+    // Do not trust `len` for the allocation: grow the buffer as bytes arrive.
     let mut bytes = Vec::with_capacity(COPIED_BYTES_MAX.min(len as usize));
     if from.take(len.into()).read_to_end(&mut bytes)? < len as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());

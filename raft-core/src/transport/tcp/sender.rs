@@ -1,5 +1,6 @@
-//! Sends messages: a bounded queue, a thread and a connection for each peer and purpose. They are
-//! created by the first message, and end when there has been none for a while.
+//! Sends messages: a bounded queue, a thread and a connection for each peer and purpose (control,
+//! log or snapshots). All three are created for the first message, and are dropped after `IDLE_MAX`
+//! without messages.
 //!
 //! TCP may take minutes to notice that a peer is gone, and as long to continue after an
 //! interruption. So the sender pings, the receiver confirms that bytes arrive, and a connection
@@ -31,7 +32,7 @@ pub(super) struct Senders(Mutex<BTreeMap<(NodeId, Purpose), Arc<Queue>>>);
 
 #[derive(Default)]
 struct Queue {
-    /// The messages, and their size.
+    /// The messages, and their total size in bytes.
     waiting: Mutex<(Vec<Message>, u64)>,
     filled: Condvar,
 }
@@ -183,7 +184,8 @@ impl Sender {
         Ok(Connection { stream, address, checked_at: Instant::now(), confirmed_at: Instant::now() })
     }
 
-    /// Fails if the peer has moved, has closed the connection, or confirms nothing any more.
+    /// Fails if the peer has moved, has closed the connection, or has stopped confirming that bytes
+    /// arrive.
     fn check(&self, connection: &mut Connection) -> io::Result<()> {
         if self.address()? != connection.address {
             return Err(io::Error::other("it has moved to another address"));

@@ -22,12 +22,12 @@ use super::raft_state::{self, RaftState};
 use super::snapshots::{self, Transfer};
 use super::states::States;
 use crate::app::{App, OpId};
+use crate::observers::View;
+use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{
     CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine, Plan, TriggeredFault,
 };
 use crate::rules::{CheckResult, Rule, ensure};
-use crate::watch::View;
-use crate::watch::trace::{Exit, MachineEvent};
 
 /// The bounds of rule I19 are checked once in this many steps of a cluster, because that is slow.
 const STEPS_PER_BOUNDS_CHECK: u64 = 64;

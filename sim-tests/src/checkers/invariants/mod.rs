@@ -30,10 +30,10 @@ use raft_core::types::Time;
 
 use self::cluster::ClusterRules;
 use crate::app::App;
+use crate::observers::trace::{OpEnd, TraceEvent};
+use crate::observers::{Observer, View};
 use crate::plan::OpKind;
 use crate::rules::CheckResult;
-use crate::watch::trace::{OpEnd, TraceEvent};
-use crate::watch::{Observer, View};
 
 /// Checks all invariants of all clusters.
 pub struct Invariants<A: App> {

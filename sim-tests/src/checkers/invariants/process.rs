@@ -10,9 +10,9 @@ use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
 use raft_core::write::Write;
 
 use super::raft_state::RaftState;
+use crate::observers::trace::Exit;
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
-use crate::watch::trace::Exit;
 
 /// The state of a replica that an ignored message must not change, and the counter of dropped
 /// messages.

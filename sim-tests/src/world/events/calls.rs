@@ -9,8 +9,8 @@ use raft_core::replica::Input;
 use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
+use crate::observers::marks::{Mark, Marks};
 use crate::plan::Machine;
-use crate::watch::marks::{Mark, Marks};
 use crate::world::World;
 use crate::world::call::{ActiveCall, CallId, CallStage, Caller};
 use crate::world::client::Response;
@@ -165,11 +165,11 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Handles a broken connection after `origin` forwarded a request to `from`. If packets from
-    /// `from` still reach `origin`, `origin` notices the break. Otherwise it waits until the
+    /// Handles a broken connection after `origin` forwarded a request to `target`. If packets from
+    /// `target` still reach `origin`, `origin` notices the break. Otherwise it waits until the
     /// deadline.
-    fn forward_lost(&mut self, origin: Machine, call: CallId, from: Machine) {
-        if self.network.is_open(from, origin) {
+    fn forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
+        if self.network.is_open(target, origin) {
             let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(200));
             let response = Response::ConnectionBroken;
             self.send_packet(after, Packet::ForwardResponse { call, response });

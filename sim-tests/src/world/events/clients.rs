@@ -7,9 +7,9 @@ use std::time::Duration;
 use raft_core::types::Time;
 
 use crate::app::{AnswerKind, App, OpId};
+use crate::observers::marks::Mark;
+use crate::observers::trace::{OpEnd, TraceEvent};
 use crate::plan::{ClientOp, Machine, OpKind};
-use crate::watch::marks::Mark;
-use crate::watch::trace::{OpEnd, TraceEvent};
 use crate::world::World;
 use crate::world::call::Caller;
 use crate::world::client::{OpenOp, Response};

@@ -10,10 +10,10 @@ use raft_core::types::{NodeId, Time};
 use crate::app::App;
 use crate::checkers::invariants::durability;
 use crate::disk::{Crash, WrongFile};
+use crate::observers::marks::Mark;
+use crate::observers::trace::{Exit, MachineEvent, TraceEvent};
 use crate::plan::{CrashLoss, Fault, FileKind, Machine, Origin, Rot, Target, Timed};
 use crate::rules::Rule;
-use crate::watch::marks::Mark;
-use crate::watch::trace::{Exit, MachineEvent, TraceEvent};
 use crate::world::World;
 use crate::world::host::{LastingFaults, Process};
 use crate::world::network::LinkEffect;
@@ -189,7 +189,9 @@ impl<A: App> World<A> {
             | Fault::LostAnswers { .. }
             | Fault::ForeignPeer { .. }
             | Fault::ByzantinePeer { .. } => {}
-            Fault::Membership { change, .. } => return self.operate(machine, change),
+            Fault::Membership { change, .. } => {
+                return self.inject_membership_change(machine, change);
+            }
         }
         true
     }

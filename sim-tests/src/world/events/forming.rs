@@ -8,12 +8,12 @@ use raft_core::membership::Membership;
 use raft_core::types::Time;
 
 use crate::app::App;
+use crate::observers::marks::Mark;
+use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
-use crate::watch::marks::Mark;
-use crate::watch::trace::{Exit, MachineEvent};
 use crate::world::World;
-use crate::world::host::{KnownCluster, Process};
+use crate::world::host::{CandidateCluster, Process};
 use crate::world::node_config::{ALIAS_PREFIX, identity, storage_options};
 use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::ProcessEvent;
@@ -50,13 +50,13 @@ impl<A: App> World<A> {
         }
         let requests = process.bootstrap.wake(local);
         process.update_known_cluster(now);
-        let known_cluster = process.known_cluster;
+        let candidate_cluster = process.candidate_cluster;
         let decision = process.bootstrap.decision().clone();
         if !matches!(decision, BootstrapDecision::Wait(_)) {
             process.decided = Some(decision.clone());
             match decision {
                 BootstrapDecision::Form(formation) => {
-                    self.check_agreement(machine, &formation.membership, known_cluster);
+                    self.check_agreement(machine, &formation.membership, candidate_cluster);
                 }
                 BootstrapDecision::Adopt(_) => self.marks.hit(Mark::FormationAdopted),
                 BootstrapDecision::Join(_) => self.marks.hit(Mark::Joined),
@@ -89,9 +89,9 @@ impl<A: App> World<A> {
         &mut self,
         machine: Machine,
         membership: &Membership,
-        known_cluster: KnownCluster,
+        candidate_cluster: CandidateCluster,
     ) {
-        let KnownCluster { id: Some(cluster), since } = known_cluster else { return };
+        let CandidateCluster { id: Some(cluster), since } = candidate_cluster else { return };
         let me = self.hosts[machine].id;
         let without_agreement = membership.members().map(|(node, _)| node).find(|node| {
             let agreed = self.agreed_at.get(&(*node, cluster));

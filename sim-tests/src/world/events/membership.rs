@@ -14,8 +14,8 @@ use raft_core::types::{LogPosition, NodeId};
 
 use super::faults::CHANGE_DOWNTIME;
 use crate::app::App;
+use crate::observers::marks::Mark;
 use crate::plan::{Change, Cluster, CrashLoss, Machine};
-use crate::watch::marks::Mark;
 use crate::world::host::{Process, StartFlags};
 use crate::world::node_config::{fresh_id, identity};
 use crate::world::packet::{HelloPurpose, Packet};
@@ -33,7 +33,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
     /// An operator changes the membership. Returns false if there is nothing to change.
-    pub(super) fn operate(&mut self, machine: Machine, change: Change) -> bool {
+    pub(super) fn inject_membership_change(&mut self, machine: Machine, change: Change) -> bool {
         let id = NodeId(fresh_id(machine, self.hosts[machine].wipes));
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         match change {

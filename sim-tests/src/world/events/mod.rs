@@ -9,19 +9,19 @@
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           what leaders propose without a request
 //! faults, triggers                                 the faults of the plan
-//! healing                                          the checks between the faults
-//! recovery                                         the end of the faults, and the checks after it
+//! checks_between_faults                            a cluster recovers whenever no fault is active
+//! final_checks                                     the end of the faults, and the checks after it
 //! ```
 
 mod calls;
+mod checks_between_faults;
 mod clients;
 mod faults;
+mod final_checks;
 mod forming;
-mod healing;
 mod membership;
 mod packets;
 mod raft;
-mod recovery;
 mod sharding;
 mod start;
 mod stop;
@@ -29,5 +29,5 @@ mod storage;
 mod triggers;
 mod upkeep;
 
-pub(super) use healing::Calm;
-pub(super) use recovery::Recovery;
+pub(super) use checks_between_faults::Calm;
+pub(super) use final_checks::Recovery;

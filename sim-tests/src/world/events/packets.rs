@@ -5,9 +5,9 @@ use std::time::Duration;
 use raft_core::types::Time;
 
 use crate::app::App;
+use crate::observers::trace::{Loss, TraceEvent};
 use crate::plan::Machine;
 use crate::rng::Rng;
-use crate::watch::trace::{Loss, TraceEvent};
 use crate::world::World;
 use crate::world::network::Route;
 use crate::world::packet::{HelloPurpose, Packet};
@@ -100,7 +100,7 @@ impl<A: App> World<A> {
                 self.forward_arrived(call, from, to, node, request, (hops, timeout));
             }
             Packet::ForwardResponse { call, response } => self.forward_answered(call, response),
-            Packet::PeerDown { to, of, node } => self.peer_down(to, of, node),
+            Packet::PeerDown { to, down_machine, node } => self.peer_down(to, down_machine, node),
         }
     }
 }

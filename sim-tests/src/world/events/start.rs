@@ -18,12 +18,12 @@ use raft_core::write::Recovered;
 use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::checkers::invariants::durability;
+use crate::observers::marks::Mark;
+use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
-use crate::watch::marks::Mark;
-use crate::watch::trace::{Exit, MachineEvent};
 use crate::world::World;
 use crate::world::host::{
-    FormingProcess, Inbox, KnownCluster, LogThread, Process, RunningNode, StartFlags,
+    CandidateCluster, FormingProcess, Inbox, LogThread, Process, RunningNode, StartFlags,
 };
 use crate::world::node_config::{ALIAS_PREFIX, fresh_id, identity, raft_config, storage_options};
 use crate::world::queue::ProcessEvent;
@@ -73,7 +73,7 @@ impl<A: App> World<A> {
             bootstrap,
             decided: None,
             wake_at: Time::NEVER,
-            known_cluster: KnownCluster::default(),
+            candidate_cluster: CandidateCluster::default(),
             asked_at: Time(0),
         };
         self.hosts[machine].process = Process::Forming(Box::new(forming));

@@ -13,9 +13,9 @@ use raft_core::types::{NodeId, ProposalId, ReadId, Time};
 
 use crate::app::App;
 use crate::disk::Crash;
+use crate::observers::marks::Mark;
+use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine, Origin};
-use crate::watch::marks::Mark;
-use crate::watch::trace::{Exit, MachineEvent};
 use crate::world::World;
 use crate::world::host::Process;
 use crate::world::node_config::{fresh_id, storage_options};
@@ -291,7 +291,10 @@ impl<A: App> World<A> {
         for other in self.plan.peers(machine) {
             if self.network.is_open(machine, other) && self.network.is_open(other, machine) {
                 let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(30));
-                self.send_packet(after, Packet::PeerDown { to: other, of: machine, node });
+                self.send_packet(
+                    after,
+                    Packet::PeerDown { to: other, down_machine: machine, node },
+                );
             }
         }
     }

@@ -8,10 +8,10 @@ use raft_core::replica::Input;
 use raft_core::types::Time;
 
 use crate::app::App;
+use crate::observers::marks::Mark;
+use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
-use crate::watch::marks::Mark;
-use crate::watch::trace::{Exit, MachineEvent};
 use crate::world::World;
 use crate::world::host::ReadJob;
 use crate::world::queue::ProcessEvent;

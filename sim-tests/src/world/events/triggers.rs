@@ -7,8 +7,8 @@ use raft_core::replica::Input;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
+use crate::observers::trace::TraceEvent;
 use crate::plan::{Fault, FileKind, Moment, TriggeredFault};
-use crate::watch::trace::TraceEvent;
 use crate::world::World;
 use crate::world::host::{Host, Process, ReadJob, RunningNode};
 

@@ -23,7 +23,7 @@ impl<A: App> World<A> {
                 continue;
             }
             let Some(running) = host.running_mut() else { continue };
-            let Some(term) = running.replica.raft().leads_in() else { continue };
+            let Some(term) = running.replica.raft().leader_term() else { continue };
             if running.stop_deadline.is_some() {
                 continue;
             }

@@ -85,7 +85,7 @@ impl Watcher {
         if !range.ends_after(&range.start) {
             return Err(Status::new(Code::Unknown, "mvcc: watcher range is empty"));
         }
-        context.allow_range(&range)?;
+        context.check_range_access(&range)?;
         let ownership = context.serving()?.store.ownership();
         if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
             return Err(of_reason(Reason::Moved(Box::new(moved))));

@@ -13,9 +13,9 @@ const KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// Each history with the time of its compaction, oldest first.
 #[derive(Debug, Default)]
-pub struct Forgotten(Mutex<VecDeque<(Instant, Store)>>);
+pub struct CompactedHistory(Mutex<VecDeque<(Instant, Store)>>);
 
-impl Forgotten {
+impl CompactedHistory {
     pub fn keep(&self, history: Store) {
         self.lock().push_back((Instant::now(), history));
     }

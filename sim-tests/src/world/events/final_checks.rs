@@ -13,13 +13,13 @@ use raft_core::types::{NodeId, Time};
 
 use crate::app::App;
 use crate::checkers::liveness::{Bounds, ClusterStatus, Liveness, Progress};
+use crate::observers::marks::Mark;
+use crate::observers::trace::TraceEvent;
 use crate::plan::{
     CLUSTERS_MAX, ClientOp, Cluster, CrashLoss, LinkQuality, Links, Machine, MachineSet, OpKind,
     Target,
 };
 use crate::rules::Rule;
-use crate::watch::marks::Mark;
-use crate::watch::trace::TraceEvent;
 use crate::world::network::LinkEffect;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};

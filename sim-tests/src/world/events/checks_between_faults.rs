@@ -1,6 +1,6 @@
 //! Checks that a cluster recovers between faults. After a long enough calm period (a period without
 //! faults), the nodes must have followed one leader, and each lagging node must have made progress.
-//! Clients keep writing, so a node need not catch up completely. `recovery.rs` checks for a
+//! Clients keep writing, so a node need not catch up completely. `final_checks.rs` checks for a
 //! complete catch-up after the fault phase.
 
 use std::time::Duration;
@@ -8,9 +8,9 @@ use std::time::Duration;
 use raft_core::types::{Index, Time};
 
 use crate::app::App;
+use crate::observers::marks::Mark;
 use crate::plan::{Cluster, Fault, Machine, MachineSet};
 use crate::rules::Rule;
-use crate::watch::marks::Mark;
 use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
