@@ -77,7 +77,7 @@ pub(crate) fn destination(
 /// The error says why no cluster can serve it.
 fn key_of_transaction(ownership: &Ownership, command: &Bytes) -> Result<Option<Bytes>, Reason> {
     let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
-    if 1 < ownership.shard_map().members().len() && command.mixes_slots() {
+    if command.spans_clusters(ownership) {
         let why =
             "a range in a transaction needs a {tag} in its prefix if there are several clusters";
         return Err(Reason::Invalid { why: why.to_owned() });

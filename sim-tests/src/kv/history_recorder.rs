@@ -116,7 +116,8 @@ fn is_carried_out(map: &ShardMap, cluster: Cluster, command: &Bytes) -> bool {
         Keys::Range(_) => true,
     });
     let mut operations = command.then.iter().chain(&command.otherwise);
-    // With several clusters, a transaction with a range is refused before it is proposed.
+    // The workload deletes a range only together with other operations. With several clusters, such
+    // a transaction is refused.
     compares
         && operations.all(|operation| match operation {
             Operation::Put { key, .. }
@@ -124,10 +125,8 @@ fn is_carried_out(map: &ShardMap, cluster: Cluster, command: &Bytes) -> bool {
             | Operation::Expire { key, .. }
             | Operation::Get(key)
             | Operation::Delete(Keys::One(key)) => is_ours(key),
-            Operation::Delete(Keys::Range(_))
-            | Operation::List(_)
-            | Operation::Query(_)
-            | Operation::Transaction(_) => true,
+            Operation::Delete(Keys::Range(_)) => false,
+            Operation::List(_) | Operation::Query(_) | Operation::Transaction(_) => true,
         })
 }
 

@@ -221,10 +221,15 @@ impl Store {
             }
             LogCommand::Checkpoint => return Reply::Checkpoint,
         };
-        if let Some(ownership) = &self.ownership
-            && let Err(wrong_cluster) = check_ownership(ownership, &command.routing_keys())
-        {
-            return Reply::WrongCluster(wrong_cluster);
+        // The node that proposed the command has made these checks too, but perhaps before it had
+        // applied the current shard map.
+        if let Some(ownership) = &self.ownership {
+            if command.spans_clusters(ownership) {
+                return Reply::WrongCluster(WrongCluster::Elsewhere);
+            }
+            if let Err(wrong_cluster) = check_ownership(ownership, &command.routing_keys()) {
+                return Reply::WrongCluster(wrong_cluster);
+            }
         }
         self.execute(command, length)
     }

@@ -54,8 +54,8 @@ pub enum ShardCommand {
 /// Some of the keys belong to another cluster. Nothing was read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
-    /// All keys belong to the same other cluster, or they belong to this cluster, but their handoff
-    /// is not complete.
+    /// The request has to be routed again with the current shard map: its keys belong to one other
+    /// cluster, their handoff to this cluster is not complete, or it has a range of several clusters.
     Elsewhere,
     /// The keys belong to more than one cluster. Holds the keys, grouped by cluster.
     SeveralClusters(BTreeMap<MemberId, Vec<Bytes>>),

@@ -144,6 +144,21 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
     assert!(refused.to_string().contains("holds 1 key "), "{refused}");
 }
 
+/// Regression (seed 15428): a restarted leader proposed such a transaction before it had applied
+/// the shard map, and the store deleted only this cluster's part of the range.
+#[test]
+fn a_transaction_with_a_range_of_several_clusters_is_not_applied() {
+    let map = map_of(&["a", "b"]);
+    let mut store = Store::default();
+    store.apply(&set_map("a", &map));
+    let before = store.clone();
+    let delete_all = Operation::Delete(Keys::Range(KeyRange::default()));
+    let put = Operation::Put { key: bytes(&key_of(&map, "a", 0)), value: bytes("v") };
+    let command = Command { then: vec![delete_all, put], ..Command::default() };
+    assert_eq!(store.apply(&command.encode()), Reply::WrongCluster(WrongCluster::Elsewhere));
+    assert_eq!(store, before);
+}
+
 /// Ownership is checked when a command is applied, for each key that it reads or writes.
 #[test]
 fn keys_of_other_clusters_are_neither_read_nor_written() {

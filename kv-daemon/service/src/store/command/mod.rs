@@ -14,6 +14,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use carp::Ownership;
 use carp::ownership::MapRefused;
 use carp::shard_map::Epoch;
 use carp::slots::hashed_part;
@@ -358,6 +359,12 @@ impl Command {
             }
         }
         ranges
+    }
+
+    /// Whether the transaction mixes slots that several clusters may own. No cluster can execute
+    /// such a transaction in one step.
+    pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
+        1 < ownership.shard_map().members().len() && self.mixes_slots()
     }
 
     /// Whether the transaction combines a range that can span several slots of the shard map with
