@@ -5,7 +5,8 @@
 //! seed -> plan -> world -> trace events -> observers: checkers, transcript, HTML page, marks
 //! ```
 //!
-//! **To test a state machine of your own, see [`simulate`].**
+//! **To test a state machine of your own, see [`simulate`].** Add this crate to your
+//! `[dev-dependencies]`, by its path or Git address and with `default-features = false`.
 //!
 //! Marks are rare situations that some run must reach. Each module may use only the modules above
 //! it in this list (`tests/layers.rs` checks that):

@@ -86,6 +86,9 @@ pub enum SimulationError {
 /// # Ok::<(), sim_tests::SimulationError>(())
 /// ```
 ///
+/// The runs use the first seeds that give a cluster of this size, so every call makes the same
+/// runs. To examine a failure, repeat the call, with output from your `apply` or `check`.
+///
 /// # Errors
 ///
 /// When a run violates an invariant, or `nodes` is not a supported cluster size.

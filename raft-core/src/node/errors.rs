@@ -18,8 +18,8 @@ const NOT_LEADER: &str = "this node does not lead; ask the leader, which `status
 const NO_MAJORITY: &str =
     "check that a majority of the members runs, and that this node reaches them";
 
-/// Why a node did not start.
-#[derive(Debug)]
+/// Why a node did not start. `Debug` prints the same advice as `Display`, because that is what a
+/// `main` that returns this error shows.
 #[non_exhaustive]
 pub enum OpenError {
     /// The data directory cannot be opened; the text says what to do.
@@ -70,6 +70,12 @@ pub enum RemoveError {
 impl From<StorageError> for OpenError {
     fn from(error: StorageError) -> OpenError {
         OpenError::Storage(error)
+    }
+}
+
+impl fmt::Debug for OpenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

@@ -47,7 +47,7 @@ impl MemberOptions {
     /// For the first members of a cluster. Give every node the same list: the addresses of all
     /// first members, including its own. The cluster forms when all have been started once; after
     /// that a majority is enough. A list with only the node's own address forms a cluster of one,
-    /// which others can join.
+    /// which others can join. A node whose own address is missing from its list adds it.
     ///
     /// After other nodes have joined a cluster of one, add their addresses to the first node's
     /// list. Without them, if that node loses its disk while the other nodes are down, it cannot
