@@ -152,6 +152,12 @@ impl Log {
         entries
     }
 
+    /// The last `count` entries, or all if the log holds fewer.
+    pub fn newest(&self, count: usize) -> Vec<Entry> {
+        let first = self.slots.len().saturating_sub(count);
+        self.slots.range(first..).map(|slot| slot.entry.clone()).collect()
+    }
+
     /// The total size of the entries above `low`, up to `high`.
     pub fn size_between(&self, low: Index, high: Index) -> u64 {
         let sum = |index: Index| match self.slot(index) {

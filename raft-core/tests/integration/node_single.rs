@@ -23,6 +23,7 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::transport::NoTransport;
+use raft_core::types::Payload;
 
 /// A short wait for tests that check that something does *not* happen.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
@@ -45,6 +46,23 @@ fn pitfall_37_a_directory_opened_again_holds_what_was_acknowledged() {
     assert_eq!(node.read(|ledger| ledger.commands.len()).wait(), Ok(2));
     assert_eq!(apply(&node, "c"), 3);
     assert_eq!(ledger(&node), "a b c");
+}
+
+#[test]
+fn the_newest_entries_can_be_read_until_the_node_stops() {
+    let node = single(&SimulatedDisk::new(1));
+    for command in ["a", "b", "c"] {
+        apply(&node, command);
+    }
+    let handle = node.handle();
+    let payloads = |count| {
+        let entries = handle.newest_entries(count).wait()?;
+        Some(Vec::from_iter(entries.into_iter().map(|entry| entry.payload)))
+    };
+    assert_eq!(payloads(2).unwrap(), ["b", "c"].map(|it| Payload::Command(it.into())));
+    assert_eq!(payloads(usize::MAX).unwrap().len() as u64, handle.status().core.last.index.0);
+    node.stop().unwrap();
+    assert_eq!(payloads(2), None);
 }
 
 #[test]
