@@ -31,7 +31,11 @@ pub struct MemberStatus {
     /// Why a learner that has caught up is not a voter yet, and what to do.
     pub waiting: Option<String>,
     pub reachable: Option<bool>,
+    term: Option<u64>,
+    /// The member's cursors: up to which index its log is synced, committed and applied.
     match_index: Option<u64>,
+    commit_index: Option<u64>,
+    applied_index: Option<u64>,
     lag: Option<u64>,
     inflight_bytes: Option<u64>,
     replication: Option<&'static str>,
@@ -63,6 +67,14 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
         let current = progress.filter(|_| reachable != Some(false));
         let rtt = current.and(connection).and_then(|connection| connection.rtt);
         let voter = core.membership.is_voter(id);
+        let cursors = match is_this_node {
+            true => Some([core.durable, core.committed, core.applied]),
+            // Followers do not report their commit index. This is the one that the next heartbeat
+            // tells them, unless they have applied more.
+            false => current.map(|peer| {
+                [peer.matched, core.committed.min(peer.matched).max(peer.applied), peer.applied]
+            }),
+        };
         MemberStatus {
             id: member.name.clone(),
             node_id: hex(id),
@@ -88,10 +100,12 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
             }),
             waiting: why_not_a_voter(core, now, id, current),
             reachable,
-            match_index: match is_this_node {
-                true => Some(core.durable.0),
-                false => current.map(|peer| peer.matched.0),
-            },
+            // A member that answers the leader, or that leads, is in the term of this node.
+            term: (is_this_node || current.is_some() || core.leader == Some(id))
+                .then_some(core.term.0),
+            match_index: cursors.map(|[synced, _, _]| synced.0),
+            commit_index: cursors.map(|[_, committed, _]| committed.0),
+            applied_index: cursors.map(|[_, _, applied]| applied.0),
             lag: current.map(|peer| core.last.index.0.saturating_sub(peer.matched.0)),
             inflight_bytes: current.map(|peer| peer.inflight_bytes),
             replication: progress.map(|peer| peer.state),
