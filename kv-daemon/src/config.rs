@@ -162,6 +162,10 @@ pub struct Flags {
     #[command(flatten)]
     pub security: SecurityFlags,
 
+    /// Do not serve the web page at /ui
+    #[arg(long, env = "KV_NO_UI")]
+    pub no_ui: bool,
+
     /// The format of the log on stderr
     #[arg(long, env = "KV_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
@@ -375,6 +379,7 @@ impl Config {
             "quota": self.quota(), "client_tls": self.security.clients.is_some(),
             "peer_tls": self.security.nodes.is_some(), "tokens": self.security.tokens.is_some(),
             "encrypted": self.security.encryption_key.is_some(), "insecure": self.security.insecure,
+            "ui": !flags.no_ui,
         })
     }
 

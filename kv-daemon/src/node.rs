@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use carp::{MemberId, Ownership};
-use raft_core::consensus::event::RoleName;
+use raft_core::consensus::event::{RoleName, Status};
 use raft_core::node::{Handle, NodeEvent, NodeStatus};
-use raft_core::types::{ClusterId, Index, NodeId, Time};
+use raft_core::types::{ClusterId, Index, NodeId, Term, Time};
 use tokio::sync::watch;
 
 use crate::cluster::discovery::SharedBootstrap;
@@ -19,6 +19,7 @@ use crate::cluster::transport::Peers;
 use crate::connection::batched_wake::batched;
 use crate::observe::log_lines::node_names;
 use crate::observe::prometheus::Histogram;
+use crate::observe::role_history::RoleHistory;
 use crate::quota::Quota;
 use crate::sharding::ShardingState;
 use crate::watches::{self, Watches};
@@ -58,6 +59,7 @@ pub struct KvNode {
     /// How long proposals take until their outcome is known.
     pub commit_durations: Histogram,
     pub elections_won: AtomicU64,
+    pub role_history: RoleHistory,
     /// What this node knows of the shard map and of the other clusters.
     pub sharding: ShardingState,
     /// The clients that wait for changes.
@@ -144,6 +146,7 @@ impl KvNode {
             started: Instant::now(),
             commit_durations: Histogram::default(),
             elections_won: AtomicU64::new(0),
+            role_history: RoleHistory::default(),
             sharding,
             watches: Watches::default(),
             tls,
@@ -578,6 +581,13 @@ pub fn name_of(status: &NodeStatus, id: NodeId) -> String {
 
 /// Logs the events of the Raft node, and notifies requests that wait for a leader.
 async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventReceiver<NodeEvent>) {
+    let Some(handle) = node.serving().map(|serving| &serving.handle) else { return };
+    let record_role = |term: Term, role, leader: Option<NodeId>| {
+        node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
+    };
+    // A single node has elected itself before anybody could listen.
+    let Status { term, role, leader, .. } = handle.status().core;
+    record_role(term, role, leader);
     let mut last_won_term = None;
     while let Some(event) = events.next().await {
         match event {
@@ -587,6 +597,7 @@ async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventRecei
                     last_won_term = Some(term);
                     node.elections_won.fetch_add(1, Ordering::Relaxed);
                 }
+                record_role(term, role, leader);
                 log_leadership(term.0, role, leader, ready);
             }
             NodeEvent::Membership(membership) => {

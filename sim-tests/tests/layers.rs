@@ -52,6 +52,7 @@ const LAYERS: [Layers; 3] = [
             ("connection", 2),
             ("observe::prometheus", 2),
             ("observe::log_lines", 2),
+            ("observe::role_history", 2),
             ("cluster", 3),
             ("sharding", 3),
             ("node", 4),
@@ -196,7 +197,8 @@ fn fronts_use_neither_each_other_nor_the_transport() {
     for file in rust_files(&fronts) {
         let own = module_of(&fronts, &file).split("::").next().unwrap_or_default().to_owned();
         for used in used_modules(&names_of(&file)) {
-            let allowed = [&own, "access", "shared"];
+            // `web` holds only the files of the web page, which the HTTP API serves.
+            let allowed = [&own, "access", "shared", "web"];
             let other = used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
                 !other && !used.starts_with("cluster::transport"),

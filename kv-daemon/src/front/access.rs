@@ -118,6 +118,11 @@ impl Access {
         Bytes::copy_from_slice(&digest.finalize())
     }
 
+    /// Whether the client may use only some keys.
+    pub fn has_prefixes(&self) -> bool {
+        !self.prefixes.is_empty()
+    }
+
     pub fn check_role(&self, needed: Role) -> Result<(), Denied> {
         match needed <= self.role {
             true => Ok(()),

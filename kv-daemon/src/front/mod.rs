@@ -1,7 +1,9 @@
 //! The APIs for clients. Each translates its requests for `kv-service`, which decides where a
-//! request is served. `access` and `shared` are used by both APIs.
+//! request is served. `access` and `shared` are used by both APIs. `web` is the web page, which
+//! is a client of the HTTP API.
 
 pub mod access;
 pub mod etcd;
 pub mod http;
 pub mod shared;
+pub mod web;

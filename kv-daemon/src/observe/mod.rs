@@ -6,4 +6,5 @@ pub mod log_lines;
 pub mod members;
 pub mod metrics;
 pub mod prometheus;
+pub mod role_history;
 pub mod status;

@@ -13,15 +13,10 @@ use tempfile::TempDir;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
 use crate::support::http::Request;
-use crate::support::kv::{command, kv, kv_output};
+use crate::support::kv::{command, kv, kv_output, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
-
-/// Makes a token, and adds its line to the file.
-fn new_token(file: &str, name: &str, arguments: &[&str]) -> String {
-    kv(&[&["token", "new", name, "--file", file], arguments].concat()).text().trim().to_owned()
-}
 
 /// Method, target and required role of each endpoint: `-` = no token, `r` = reader, `w` = writer,
 /// `a` = admin, `n` = another node. A trailing `x` means that a token restricted to a different key
@@ -45,6 +40,10 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/api/v1/kv", "rx"),
     ("GET", "/backup", "a"),
     ("GET", "/", "r"),
+    ("GET", "/ui", "-"),
+    ("GET", "/ui/main.js", "-"),
+    // A valid stream would never end. The token is checked before the parameter.
+    ("GET", "/events?unknown", "r"),
     ("GET", "/health", "r"),
     ("GET", "/livez", "-"),
     ("GET", "/readyz", "-"),
@@ -154,6 +153,7 @@ fn every_endpoint_checks_who_asks() {
     });
     let listed: BTreeSet<_> = listed
         .map(|(method, path)| {
+            let path = path.replace("main.js", "{file}");
             (method, path.replace("app/a", "{key}").replace("slots/1", "slots/{n}"))
         })
         .collect();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use hyper::body::Body as _;
-use warp::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE};
+use warp::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use warp::{Filter, Rejection};
 
@@ -73,7 +73,13 @@ async fn answer<'a>(
             let outcome = if is_bug { Outcome::Unknown } else { Outcome::NotApplied };
             problem.outcome.get_or_insert(outcome);
         }
-        problem.into_response(&ProblemContext::of(&api.shared.node), pretty)
+        let mut response = problem.into_response(&ProblemContext::of(&api.shared.node), pretty);
+        // A script asks its user for the token itself, so the browser must not open its own dialog.
+        if response.status() == StatusCode::UNAUTHORIZED && headers.contains_key("x-requested-with")
+        {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
     });
     if let (Some((route, _)), Some(caller)) = (found, caller)
         && is_audited(route, method)

@@ -14,6 +14,7 @@ use warp::http::header::{
 use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::condition;
+use super::events::EventStreams;
 use super::metrics::HttpMetrics;
 use super::reply::Problem;
 use crate::connection::body::{self, Body, BodyStream};
@@ -38,6 +39,9 @@ pub struct HttpApi {
     /// Limits the key listings streamed as NDJSON. Each holds a read-only copy of the store, which
     /// keeps deleted values in memory until everything is sent.
     pub long_reads: Arc<Semaphore>,
+    pub(super) event_streams: EventStreams,
+    /// Whether the web page is served.
+    pub has_ui: bool,
     /// Requests by route, method and status.
     pub metrics: HttpMetrics,
     /// The name of the node, for the header `KV-Served-By`.
@@ -68,12 +72,13 @@ pub struct RequestContext<'a> {
 }
 
 impl HttpApi {
-    pub fn new(shared: Arc<Shared>) -> HttpApi {
+    pub fn new(shared: Arc<Shared>, has_ui: bool) -> HttpApi {
         // A name is made of letters, digits, dots, dashes and underscores (`config`).
         let served_by =
             HeaderValue::from_str(&shared.node.me.name).unwrap_or(HeaderValue::from_static("?"));
         let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));
-        HttpApi { shared, long_reads, metrics: HttpMetrics::default(), served_by }
+        let (event_streams, metrics) = Default::default();
+        HttpApi { shared, long_reads, event_streams, has_ui, metrics, served_by }
     }
 }
 

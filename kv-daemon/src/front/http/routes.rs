@@ -13,7 +13,9 @@ use super::dispatch::TIMEOUT_MAX;
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext};
 use super::sharding::{ask, change, show};
-use super::{admin, backup, digest, keys, leases, lists, members, openapi, transaction, watch};
+use super::{
+    admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, watch,
+};
 use crate::front::access::Role;
 use crate::observe::status;
 
@@ -119,6 +121,15 @@ pub static ROUTES: &[Route] = &[
     )
     .accesses_keys(),
     Route::new("/", "this page", &[("GET", |it| Box::pin(page(it)))]),
+    Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::page(it)))])
+        .users(Users::Everybody),
+    Route::new("/ui/{file}", "its scripts and styles", &[("GET", |it| Box::pin(ui::file(it)))])
+        .users(Users::Everybody),
+    Route::new(
+        "/events",
+        "elections, new log entries and the status, as they happen",
+        &[("GET", |it| Box::pin(events::events(it)))],
+    ),
     Route::new("/health", "the health of this node", &[("GET", |it| Box::pin(admin::health(it)))]),
     Route::new("/livez", "whether the process runs", &[("GET", |it| Box::pin(admin::livez(it)))])
         .alias("/health/live")

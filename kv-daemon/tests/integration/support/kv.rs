@@ -52,3 +52,8 @@ pub fn kv_output(output: Output) -> KvOutput {
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     KvOutput { code: output.status.code(), out: output.stdout, err }
 }
+
+/// Makes a token, and adds its line to the file.
+pub fn new_token(file: &str, name: &str, arguments: &[&str]) -> String {
+    kv(&[&["token", "new", name, "--file", file], arguments].concat()).text().trim().to_owned()
+}

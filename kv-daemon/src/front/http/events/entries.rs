@@ -1,0 +1,76 @@
+//! Describes an entry of the log for `GET /events`. A description never contains a value, and names
+//! a key only to a client that may read it.
+
+use bytes::Bytes;
+use raft_core::types::{Entry, Payload};
+use serde_json::{Map, Value};
+
+use crate::front::access::Access;
+use kv_client::json::insert_bytes;
+use kv_service::store::LogCommand;
+use kv_service::store::command::{Command, Keys, Operation};
+
+/// Larger commands are not decoded, because that would delay the other clients of this thread.
+const DECODED_BYTES_MAX: usize = 16 << 10;
+
+/// `{"index","term","kind"}`, and for commands `bytes` and, if they are about one key, `key`.
+/// `access` is `None` if clients need no token.
+pub fn describe(entry: &Entry, access: Option<&Access>) -> Value {
+    let mut fields = Map::new();
+    fields.insert("index".to_owned(), entry.position.index.0.into());
+    fields.insert("term".to_owned(), entry.position.term.0.into());
+    let kind = match &entry.payload {
+        Payload::Noop => "new-leader",
+        Payload::Membership(_) => "members",
+        Payload::Command(bytes) => match visible_command(bytes, access) {
+            None => "hidden",
+            Some((kind, key)) => {
+                fields.insert("bytes".to_owned(), bytes.len().into());
+                key.inspect(|key| insert_bytes(&mut fields, "key", key));
+                kind
+            }
+        },
+    };
+    fields.insert("kind".to_owned(), kind.into());
+    fields.into()
+}
+
+/// The kind of a command, and its key. A client that is limited to prefixes gets them only for
+/// transactions that it could have sent itself.
+fn visible_command(
+    bytes: &Bytes,
+    access: Option<&Access>,
+) -> Option<(&'static str, Option<Bytes>)> {
+    let limited = access.filter(|access| access.has_prefixes());
+    let decoded = (bytes.len() <= DECODED_BYTES_MAX).then(|| LogCommand::decode(bytes));
+    let command = match decoded {
+        Some(Ok(LogCommand::Once { command, .. })) => Some(Ok(*command)),
+        other => other,
+    };
+    let kind = match command {
+        Some(Ok(LogCommand::Transaction(command, _))) => {
+            let may_read = |access: &Access| {
+                command.key_ranges().iter().all(|range| access.check_range(range).is_ok())
+            };
+            return limited.is_none_or(may_read).then(|| kind_and_key(&command));
+        }
+        Some(Ok(LogCommand::Lease(_))) => "lease",
+        Some(Ok(LogCommand::Sharding(_))) => "sharding",
+        Some(_) => "upkeep",
+        None => "large",
+    };
+    limited.is_none().then_some((kind, None))
+}
+
+fn kind_and_key(command: &Command) -> (&'static str, Option<Bytes>) {
+    // Writes with a condition or with `?prev` also read the key.
+    let changes = |operation: &&Operation| !matches!(operation, Operation::Get(_));
+    let changes: Vec<&Operation> = command.then.iter().filter(changes).collect();
+    match changes[..] {
+        [Operation::Put { key, .. }] | [Operation::Put { key, .. }, Operation::Expire { .. }] => {
+            ("put", Some(key.clone()))
+        }
+        [Operation::Delete(Keys::One(key))] => ("delete", Some(key.clone())),
+        _ => ("transaction", None),
+    }
+}

@@ -1,0 +1,53 @@
+//! Only the leader knows how far each member is. So that `GET /events` shows the same on every
+//! node, a follower asks the leader for its `/cluster/status`. All streams share each answer.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::sync::Mutex;
+use warp::http::{HeaderMap, Method};
+
+use crate::cluster::discovery;
+use crate::node::{KvNode, Serving};
+
+/// How long an answer is used. This limits the requests to the leader.
+const FRESH_FOR: Duration = Duration::from_millis(200);
+/// How long streams wait for the leader.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The leader's last status and when it arrived. The status is null if the request failed.
+#[derive(Default)]
+pub struct LeaderView(Mutex<Option<(Instant, Value)>>);
+
+impl LeaderView {
+    /// Puts what the leader knows about the members into the `status` of this node. Changes nothing
+    /// if this node leads, knows no leader, or gets no answer.
+    pub async fn complete(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
+        let own = serving.handle.status();
+        let leader = own.leader().filter(|_| !own.leads());
+        let Some(leader) = leader.and_then(|id| own.core.membership.member(id)) else { return };
+        let mut last = self.0.lock().await;
+        let (_, answer) = match &mut *last {
+            Some(fresh) if fresh.0.elapsed() < FRESH_FOR => fresh,
+            stale => {
+                let answer = ask(node, &leader.address).await.unwrap_or_default();
+                stale.insert((Instant::now(), answer))
+            }
+        };
+        let agrees = ["cluster", "term", "leader"].iter().all(|it| answer[it] == status[it]);
+        if agrees && answer["id"] == answer["leader"] {
+            for field in ["members", "quorum", "failure_tolerance", "changing"] {
+                status[field] = answer[field].clone();
+            }
+        }
+    }
+}
+
+/// The request needs no token, because nodes that use tokens know each other by certificates.
+async fn ask(node: &KvNode, address: &str) -> Option<Value> {
+    let (tls, path) = (node.tls.nodes.as_deref(), "/cluster/status");
+    let (body, headers) = (Bytes::new(), HeaderMap::new());
+    let answer = discovery::ask(address, tls, Method::GET, path, body, headers, ANSWER_TIMEOUT);
+    serde_json::from_slice(&answer.await.ok()?.body).ok()
+}

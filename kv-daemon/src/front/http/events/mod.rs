@@ -1,0 +1,145 @@
+//! `GET /events`: what Raft does on this node, as server-sent events: changes of its role, new
+//! entries of its log, and the status of the cluster.
+//!
+//! A stream samples the node a few times per second, and nothing notifies it. So writes do no work
+//! for streams, and a stream costs the same at any rate of writes. In return it skips entries under
+//! load: `/watch` is the endpoint that misses nothing.
+
+mod entries;
+mod leader_view;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use raft_core::types::{Index, LogPosition};
+use serde_json::{Value, json};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warp::{Reply, sse};
+
+use self::leader_view::LeaderView;
+use super::reply::Response;
+use super::request::{HttpApi, Refused, RequestContext};
+use crate::front::access::Access;
+use crate::node::{KvNode, Serving};
+use crate::observe::status;
+use kv_service::request::{Failure, Reason};
+
+/// How many streams may be open on one node. Each has at most one request in the Raft node's queue
+/// for operators, and this leaves half of that queue free.
+const STREAMS_MAX: usize = 32;
+/// The time between two samples while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after a sample that found a change. It limits what a stream costs under load.
+const BUSY_INTERVAL: Duration = Duration::from_millis(500);
+/// While nothing changes, only one in this many samples sends the status.
+const IDLE_SAMPLES: u32 = 4;
+/// The most entries that one sample sends.
+const ENTRIES_MAX: usize = 16;
+
+/// What all streams of a node share.
+pub struct EventStreams {
+    permits: Arc<Semaphore>,
+    leader_view: LeaderView,
+}
+
+impl Default for EventStreams {
+    fn default() -> EventStreams {
+        let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+        EventStreams { permits, leader_view: LeaderView::default() }
+    }
+}
+
+pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused> {
+    context.refuse_more_params_or_conditions()?;
+    context.serving()?;
+    let permit = Arc::clone(&context.api.event_streams.permits).try_acquire_owned();
+    let sampler = Sampler {
+        api: Arc::clone(context.api),
+        access: context.access.clone(),
+        _permit: permit.map_err(|_| Failure::without_outcome(Reason::Busy))?,
+        role_changes_sent: 0,
+        entries_sent: Vec::new(),
+        cursors: None,
+        unchanged_samples: 0,
+    };
+    let samples = stream::unfold(sampler, |mut sampler| async move {
+        let events = sampler.next().await?;
+        Some((stream::iter(events), sampler))
+    });
+    Ok(sse::reply(samples.flatten().map(Ok::<_, Infallible>)).into_response())
+}
+
+/// The state of one stream.
+struct Sampler {
+    api: Arc<HttpApi>,
+    access: Option<Arc<Access>>,
+    _permit: OwnedSemaphorePermit,
+    /// The number of the last change of the role that was sent.
+    role_changes_sent: u64,
+    /// The end of the log when entries were last sent.
+    entries_sent: Vec<LogPosition>,
+    /// The last, synced, committed and applied index in the previous sample, if there was one.
+    cursors: Option<[Index; 4]>,
+    unchanged_samples: u32,
+}
+
+impl Sampler {
+    /// The events of the next sample, which may be none. Returns `None` to end the stream: the node
+    /// stops or was removed, or the token is no longer valid.
+    async fn next(&mut self) -> Option<Vec<sse::Event>> {
+        if self.cursors.is_some() {
+            let is_busy = self.unchanged_samples == 0;
+            tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+        }
+        let api = Arc::clone(&self.api);
+        let node = &*api.shared.node;
+        api.shared.check_token(self.access.as_deref()).ok()?;
+        let serving = node.require_serving().ok().filter(|_| !node.is_stopping())?;
+
+        let core = &serving.handle.status().core;
+        let mut events = self.role_changes(node);
+        if self.entries_sent.last() != Some(&core.last) {
+            events.extend(self.new_entries(serving).await);
+        }
+        let cursors = Some([core.last.index, core.durable, core.committed, core.applied]);
+        let has_changed = !events.is_empty() || self.cursors != cursors;
+        self.cursors = cursors;
+        self.unchanged_samples = if has_changed { 0 } else { self.unchanged_samples + 1 };
+        // The sample after a change is sent too, because the followers apply a moment later.
+        if self.unchanged_samples == 1 || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES) {
+            let mut status = json!(status::cluster(node, serving));
+            api.event_streams.leader_view.complete(&mut status, node, serving).await;
+            events.push(event("status", &status));
+        }
+        Some(events)
+    }
+
+    fn role_changes(&mut self, node: &KvNode) -> Vec<sse::Event> {
+        let changes = node.role_history.after(self.role_changes_sent).into_iter();
+        let events = changes.map(|change| {
+            self.role_changes_sent = change.number;
+            let data = json!({
+                "term": change.term, "role": change.role.as_str(), "leader": change.leader,
+                "ago_ms": change.at.elapsed().as_millis() as u64,
+            });
+            event("role", &data)
+        });
+        events.collect()
+    }
+
+    /// The entries at the end of the log that were not sent yet. Positions are compared, and not
+    /// indexes, because a new leader may have replaced entries.
+    async fn new_entries(&mut self, serving: &Serving) -> Option<sse::Event> {
+        let newest = serving.handle.newest_entries(ENTRIES_MAX).await?;
+        let new = newest.iter().filter(|entry| !self.entries_sent.contains(&entry.position));
+        let new: Vec<Value> = new.map(|it| entries::describe(it, self.access.as_deref())).collect();
+        self.entries_sent = newest.iter().map(|entry| entry.position).collect();
+        (!new.is_empty()).then(|| event("entries", &new.into()))
+    }
+}
+
+fn event(name: &str, data: &Value) -> sse::Event {
+    sse::Event::default().event(name).data(data.to_string())
+}

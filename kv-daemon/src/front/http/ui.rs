@@ -1,0 +1,51 @@
+//! `GET /ui` and `GET /ui/{file}`: the files of the web page. They contain no data and need no
+//! token. The page gets its data from the other endpoints, with the token that its user enters.
+
+use warp::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use warp::http::{HeaderValue, StatusCode};
+
+use super::reply::{self, Problem, Response};
+use super::request::{Refused, RequestContext};
+use crate::front::web;
+use kv_client::json::ValueEncoding;
+
+pub async fn page(context: RequestContext<'_>) -> Result<Response, Refused> {
+    serve(context, Some(web::PAGE))
+}
+
+pub async fn file(context: RequestContext<'_>) -> Result<Response, Refused> {
+    if context.path_param.is_empty() {
+        // The page uses relative URLs, which are wrong below `/ui/`.
+        let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
+        response.headers_mut().insert(LOCATION, HeaderValue::from_static("../ui"));
+        return Ok(response);
+    }
+    let file = web::FILES.iter().find(|file| file.name == context.path_param);
+    serve(context, file.copied())
+}
+
+fn serve(mut context: RequestContext<'_>, file: Option<web::File>) -> Result<Response, Refused> {
+    context.refuse_more_params_or_conditions()?;
+    let not_found =
+        |detail| Problem::new(StatusCode::NOT_FOUND, "no-route", "no such path", detail);
+    if !context.api.has_ui {
+        return Err(not_found("This node was started with --no-ui."));
+    }
+    // Below `/api/v1`, the page would get all values in another form.
+    let file = file.filter(|_| matches!(context.encoding, ValueEncoding::Text));
+    let file = file.ok_or_else(|| not_found("The web page is at /ui."))?;
+    let content_type = HeaderValue::from_static(file.content_type());
+    let mut response = reply::with_type(StatusCode::OK, &content_type, file.text);
+    for (name, value) in [
+        (CONTENT_SECURITY_POLICY, web::CONTENT_SECURITY_POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "same-origin"),
+        // After an upgrade, a browser must not mix the files of two versions.
+        (CACHE_CONTROL, "no-cache"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    Ok(response)
+}

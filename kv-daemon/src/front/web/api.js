@@ -1,0 +1,59 @@
+// Sends requests to the node that served the page, with the token of the user.
+//
+// Keys are any bytes. The page holds a key as a string with one character for each byte, so that
+// keys compare as they do in the store.
+
+/** Sends a request. Throws an error with the fields of the problem if it is refused. */
+export async function request(method, path, options = {}) {
+  // With this header, the browser does not open its own dialog for a password.
+  const headers = { "X-Requested-With": "fetch", ...options.headers };
+  if (sessionStorage.token) headers.Authorization = `Bearer ${sessionStorage.token}`;
+  const response = await fetch(path, { ...options, method, headers, cache: "no-store" })
+    .catch(() => { throw new Error("The node does not answer."); });
+  if (response.ok) return response;
+  const problem = await response.json().catch(() => ({}));
+  const { title = `status ${response.status}`, detail = "", outcome } = problem;
+  const doubt = outcome === "unknown" ? " The change may have been made." : "";
+  const message = `${title[0].toUpperCase()}${title.slice(1)}. ${detail}${doubt}`;
+  throw Object.assign(new Error(message), problem);
+}
+
+export const get = async path => (await request("GET", path)).json();
+export const send = (method, path, body) => request(method, path, { body: JSON.stringify(body) });
+
+/** Yields the name and the data of each server-sent event. `EventSource` cannot send a token. */
+export async function* events(path, signal) {
+  const { body } = await request("GET", path, { signal });
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = ""; ;) {
+    const { done, value } = await reader.read().catch(() => ({ done: true }));
+    if (done) return;
+    const blocks = (rest + value).split("\n\n");
+    rest = blocks.pop();
+    for (const block of blocks) {
+      const [, name, data] = /^event:(\w+)\ndata:(.*)/s.exec(block);
+      yield [name, JSON.parse(data)];
+    }
+  }
+}
+
+export const hex = byte => byte.toString(16).padStart(2, "0");
+export const keyOfText = text => String.fromCharCode(...new TextEncoder().encode(text));
+export const keyOfItem = item => (item.key_b64 ? atob(item.key_b64) : keyOfText(item.key));
+export const encodeKey = key => key.replace(/[^\w.-]/g, byte => `%${hex(byte.charCodeAt(0))}`);
+
+/** The bytes as text, or null if they are not UTF-8. */
+export function decode(bytes) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    return null;
+  }
+}
+
+/** A key for people. Invisible characters are escaped, so that they cannot disguise a key. */
+export function keyText(key) {
+  const escaped = bytes => bytes.replace(/[^ -~]/g, byte => `\\x${hex(byte.charCodeAt(0))}`);
+  const text = decode(Uint8Array.from(key, byte => byte.charCodeAt(0)));
+  return text?.replace(/\p{C}/gu, hidden => escaped(keyOfText(hidden))) ?? escaped(key);
+}

@@ -1,0 +1,83 @@
+// The Cluster panel: the members, and changes of them. The server decides what is refused, so the
+// refusals are the same as on the command line.
+
+import { send } from "./api.js";
+import { button, confirm, count, duration, el, field, show } from "./dom.js";
+import { drawRole } from "./drawing.js";
+import { whyWritesWait } from "./explain.js";
+import { live, majority, roleOf } from "./live.js";
+
+export const element = el("div");
+
+export function update() {
+  const { members, changing, cluster, version, revision } = live.status;
+  show(element, el("div", whyWritesWait()),
+    el("div.columns", { style: "--width: 17rem" }, members.map(drawMember)),
+    el("div.bar", button("Add a node", add), changing && el("b.warn", "The voters are changing."),
+      el("span.dim", `cluster ${cluster}, store at revision ${revision}, version ${version}`)));
+}
+
+function drawMember(member) {
+  const { id, voter, becomes, rtt_ms } = member;
+  const known = live.lastKnown.get(member.node_id);
+  const newest = Math.max(live.status.last_log_index, known?.match_index ?? 0);
+  const lag = member.lag ?? (known && (member.role === "leader" ? 0 : newest - known.match_index));
+  const isSilent = member.reachable === false;
+  const silence = member.last_contact_ms ?? (isSilent && known ? Date.now() - known.at : null);
+  const contact = silence == null ? (member.reachable ? "now" : "not known")
+    : `${duration(silence)} ago${rtt_ms ? `, round trip ${duration(rtt_ms)}` : ""}`;
+  // The scale is logarithmic: the bar is full at 100,000 entries.
+  const width = Math.min(100, 20 * Math.log10(1 + (lag ?? 0)));
+  const facts = {
+    address: member.address,
+    term: member.term ?? "not known",
+    votes: voter ? "yes" : becomes ? `not yet, becomes ${becomes}` : "no, a read replica",
+    contact,
+    lag: [lag == null ? "not known" : count(lag, "entry", "entries"),
+      el("div.lag", el("div", { style: `width: ${width}%` }))],
+  };
+  const action = (text, act) => button(text, () => act(member), { "aria-label": `${text}: ${id}` });
+  return el(`section.card.member.${roleOf(member)}`, el("h2", id, " ", drawRole(roleOf(member))),
+    el("dl", Object.entries(facts).map(([name, fact]) => [el("dt", name), el("dd", fact)])),
+    el("p.bad", member.problem ?? member.waiting),
+    el("div.bar", action("Remove", remove),
+      voter && member.role !== "leader" && action("Make leader", handOver),
+      !voter && !becomes && action("Promote", promote)));
+}
+
+/** What a majority is when `change` voters were added, of which `answering` answer. */
+function afterwards(change, answering) {
+  const { voters, up } = majority();
+  const quorum = Math.floor((voters.length + change) / 2) + 1;
+  const spare = up.length + answering - quorum;
+  if (spare < 0) return "Too few voters would answer then, so expect a refusal.";
+  return `A write then needs ${quorum} of ${count(voters.length + change, "voter")}, and `
+    + `${spare || "none"} of those that answer may fail.`;
+}
+
+function add() {
+  const text = "The node must be running. It gets a copy of all data, and votes when it has "
+    + `caught up. ${afterwards(1, 1)} A read replica never votes.`;
+  confirm("Add the node", text,
+    ({ address, replica }) => send("POST", "cluster/nodes", { address, voter: !replica }),
+    field("Address", "address", { placeholder: "localhost:8004" }),
+    field("As a read replica ", "replica", { type: "checkbox", required: false }));
+}
+
+function remove({ id, node_id, voter, role, reachable }) {
+  const text = `${id} gets no more writes and stops serving clients. `
+    + (role === "leader" ? "Another node becomes the leader. " : "")
+    + (voter ? afterwards(-1, reachable === false ? 0 : -1) : "The majority stays the same.");
+  confirm(`Remove ${id}`, text, () => send("DELETE", `cluster/nodes/${node_id}?existing`));
+}
+
+function promote({ id, node_id, reachable }) {
+  const text = `${id} votes when it has caught up. ${afterwards(1, reachable === false ? 0 : 1)}`;
+  confirm(`Promote ${id}`, text, () => send("POST", `cluster/nodes/${node_id}/promote`));
+}
+
+function handOver({ id, node_id }) {
+  const text = `The leader brings ${id} up to date and lets it win an election. Writes pause `
+    + "for a moment, and none is lost.";
+  confirm(`Hand over to ${id}`, text, () => send("POST", "cluster/leader", { id: node_id }));
+}

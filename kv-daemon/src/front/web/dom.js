@@ -1,0 +1,84 @@
+// What the panels share: updating the page in place, dialogs, tables, and numbers as text.
+
+import { el } from "./drawing.js";
+export { el };
+
+/** Makes `parts` the content of `parent`. Elements are reused, so that they keep the focus. */
+export const show = (parent, ...parts) => patchChildren(parent, el("div", parts));
+
+function patchChildren(parent, wanted) {
+  const children = [...wanted.childNodes];
+  while (children.length < parent.childNodes.length) parent.lastChild.remove();
+  children.forEach((child, place) => {
+    const old = parent.childNodes[place];
+    if (!old) parent.append(child);
+    else if (old.nodeName !== child.nodeName) old.replaceWith(child);
+    else if (old instanceof Element) patch(old, child);
+    else if (old.data !== child.data) old.data = child.data;
+  });
+}
+
+function patch(old, wanted) {
+  for (const name of new Set([...old.getAttributeNames(), ...wanted.getAttributeNames()])) {
+    const value = wanted.getAttribute(name);
+    if (value === old.getAttribute(name)) continue;
+    if (value === null) old.removeAttribute(name);
+    else if (name === "style") old.style = value;
+    else old.setAttribute(name, value);
+  }
+  old.onclick = wanted.onclick;
+  patchChildren(old, wanted);
+}
+
+export const button = (text, onclick, more) =>
+  el("button", { type: "button", onclick, ...more }, text);
+
+export const card = (title, ...parts) => el("section.card", el("h2", title), parts);
+
+export const field = (label, name, more) =>
+  el("label", label, el("input", { name, required: true, autocomplete: "off", ...more }));
+
+export const table = (headings, rows) => el("table",
+  el("tr", headings.map(heading => el("th", heading))),
+  rows.map(cells => el("tr", cells.map(cell => el("td", cell)))));
+
+/** Says what will happen, and calls `act` with the fields. A refusal is shown in the dialog. */
+export function confirm(title, text, act, ...fields) {
+  const [refusal, submit] = [el("p.bad", { role: "alert" }), el("button.primary", title)];
+  async function onsubmit(event) {
+    event.preventDefault();
+    submit.disabled = true;
+    try {
+      await act(Object.fromEntries(new FormData(event.target)));
+      dialog.close();
+    } catch (problem) {
+      refusal.textContent = problem.message;
+    }
+    submit.disabled = false;
+  }
+  const dialog = el("dialog", { "aria-label": title, onclose: () => dialog.remove() },
+    el("form", { onsubmit }, el("h2", title), el("p", text), fields, refusal,
+      el("div.bar", button("Cancel", () => dialog.close()), submit)));
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+export const sleep = ms => new Promise(resolve => setTimeout(resolve, ms));
+export const sum = numbers => numbers.reduce((a, b) => a + b, 0);
+export const names = items => new Intl.ListFormat("en").format(items.map(item => item.id));
+export const clock = time => new Date(time).toLocaleTimeString("en-GB");
+export const number = value => (value < 100 ? +value.toPrecision(2) : Math.round(value))
+  .toLocaleString("en");
+export const count = (value, one, many = `${one}s`) =>
+  `${number(value)} ${value === 1 ? one : many}`;
+
+export function duration(ms) {
+  const units = [[36e5, "h"], [6e4, "min"], [1e3, "s"]];
+  const [size, unit] = units.find(([size]) => size <= ms) ?? [1, "ms"];
+  return `${number(ms / size)} ${unit}`;
+}
+
+export function size(bytes) {
+  const power = Math.min(3, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  return `${number(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB"][power]}`;
+}

@@ -1,0 +1,183 @@
+// Shows and edits one key. Every write names the revision that the user has seen, so it never
+// overwrites the change of somebody else unnoticed.
+
+import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
+import { button, confirm, el, show, size, table } from "./dom.js";
+import { live } from "./live.js";
+
+const [SHOWN_BYTES_MAX, HISTORY_PAGE] = [256 << 10, 10];
+
+const [head, view, foot] = [el("div"), el("pre", { tabindex: 0 }), el("div")];
+const text = el("textarea", { "aria-label": "Value", spellcheck: "false", oninput: draw });
+const upload = el("input", { type: "file", hidden: true, onchange: uploadFile });
+export const element = el("section.card.editor", head, text, view, foot, upload);
+
+/**
+ * The open key: `key`, the fields that `read` returns, its `history`, a `message`, and `newer`:
+ * the revision at which somebody else has changed it since it was read.
+ */
+let current = null;
+let [format, checkedRevision, wantedKey] = ["Text", 0, null];
+
+function pathOf(key) {
+  if (key === "." || key === "..") throw new Error("A browser cannot send this key in a URL.");
+  return `kv/${encodeKey(key)}`;
+}
+
+/** Without a leader, only this node's own state can be read. */
+const fetchValue = (key, rev) => request("GET",
+  `${pathOf(key)}?${live.status.leader ? "" : "stale&"}${rev ? `rev=${rev}` : ""}`);
+
+/** A version of a key. `bytes` is null if it is too large, and `text` if it cannot be edited. */
+async function read(key, rev) {
+  const response = await fetchValue(key, rev);
+  const header = name => Number(response.headers.get(name)?.replace(/\D/g, ""));
+  const length = header("Content-Length");
+  const bytes = SHOWN_BYTES_MAX < length ? void response.body.cancel()
+    : new Uint8Array(await response.arrayBuffer());
+  // A text area would silently change carriage returns.
+  const text = bytes && !bytes.includes(13) ? decode(bytes) : null;
+  return { revision: header("ETag"), version: header("KV-Version"), length, bytes, text };
+}
+
+const isEdited = () => current?.text != null && text.value !== current.text;
+
+export function open(key) {
+  if (!isEdited()) return void load(key);
+  confirm("Discard changes", `Your changes of ${keyText(current.key)} are not saved.`,
+    () => load(key));
+}
+
+async function load(key, message) {
+  wantedKey = key;
+  const typed = text.value;
+  const record = await read(key).catch(problem => (problem.type === "urn:kv:no-key"
+    ? { revision: 0, bytes: new Uint8Array(), text: "" }
+    : { message: ["bad", problem.message] }));
+  if (wantedKey !== key) return;
+  // What the user has typed in the meantime is not thrown away.
+  if (typed !== text.value) return void (wantedKey = current.key);
+  checkedRevision = 0;
+  current = { key, history: [], message, ...record };
+  text.value = record.text ?? "";
+  if (record.text == null && record.bytes) format = "Hex";
+  else if (format === "Hex" && !message) format = "Text";
+  draw();
+}
+
+/** Notices a change by somebody else. Unless the user has begun to edit, the new value is shown. */
+export async function update() {
+  if (!current) return draw();
+  if (checkedRevision === live.status.revision || current.isBusy) return;
+  checkedRevision = live.status.revision;
+  const [checked, key] = [current, encodeKey(current.key)];
+  const page = await get(`kv?keys&stale&start=${key}&end=${key}%00`).catch(() => null);
+  if (checked !== current || current.isBusy || wantedKey !== current.key) return;
+  // This node may be behind the read, or know nothing of a key of another cluster.
+  const revision = page?.items[0]?.revision ?? 0;
+  const isNewer = current.revision < revision
+    || (!revision && !page?.cluster && 0 < current.revision && current.revision <= page?.revision);
+  if (!isNewer) return;
+  if (!isEdited()) return load(current.key, ["warn", "Somebody has just changed this key."]);
+  current.newer = revision;
+  draw();
+}
+
+/** Runs an action on the open key, and shows why it has failed. */
+async function act(action) {
+  const record = current;
+  Object.assign(record, { isBusy: true, message: null });
+  draw();
+  await action(record).catch(problem => {
+    if (problem.status === 412) record.newer = problem.current_revision ?? 0;
+    record.message = ["bad", problem.status === 412 ? "Nothing was written." : problem.message];
+  });
+  record.isBusy = false;
+  draw();
+}
+
+const write = (method, body, { key, revision } = current) => act(async () => {
+  await request(method, `${pathOf(key)}?cas=${revision}`, { body });
+  if (wantedKey === key) await load(key, ["good", method === "PUT" ? "Saved." : "Deleted."]);
+});
+
+/** The confirmation is about the key and the revision that were shown when it was opened. */
+function confirmWrite(title, what, method, body) {
+  const seen = current;
+  confirm(title, `${keyText(seen.key)} ${what}.`, () => write(method, body, seen));
+}
+
+function uploadFile() {
+  const [file] = upload.files;
+  confirmWrite("Upload", `gets the ${size(file.size)} of ${file.name} as its value`, "PUT", file);
+  upload.value = "";
+}
+
+async function download({ key }) {
+  const href = URL.createObjectURL(await (await fetchValue(key)).blob());
+  el("a", { href, download: keyText(key).split("/").at(-1) || "value" }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60000);
+}
+
+/** Goes back from version to version, until the key was created or the store has forgotten. */
+async function readHistory(record) {
+  for (let left = HISTORY_PAGE; left && 1 < oldest(record).version; left--) {
+    record.history.push(await read(record.key, oldest(record).revision - 1));
+  }
+}
+
+const oldest = record => record.history.at(-1) ?? record;
+
+function formatted() {
+  if (!current.bytes) return current.length ? "The value is too large to show. Download it." : "";
+  if (format === "Hex") {
+    const bytes = isEdited() ? new TextEncoder().encode(text.value) : current.bytes;
+    return Array.from({ length: Math.ceil(bytes.length / 8) }, (_, line) => {
+      const part = [...bytes.subarray(line * 8, line * 8 + 8)];
+      const letters = String.fromCharCode(...part).replace(/[^ -~]/g, ".");
+      return `${hex(line * 8).padStart(5, "0")}  ${part.map(hex).join(" ").padEnd(24)} ${letters}`;
+    }).join("\n");
+  }
+  const source = current.text == null ? decode(current.bytes) : text.value;
+  if (source == null || format === "Text") return source ?? "The value is not text.";
+  // Numbers are shown as they are written, because JavaScript would round large ones.
+  const exact = (_, value, parsed) =>
+    (typeof value === "number" && parsed ? JSON.rawJSON(parsed.source) : value);
+  try {
+    return JSON.stringify(JSON.parse(source, exact), null, 2);
+  } catch (error) {
+    return `The value is not JSON: ${error.message}`;
+  }
+}
+
+function draw() {
+  text.hidden = current?.text == null || format !== "Text";
+  view.hidden = !current || !text.hidden;
+  if (!current) return show(head, el("p.dim", "Choose a key to see and edit its value."));
+  const { key, revision, version, length, newer, message, history, isBusy } = current;
+  if (!view.hidden) view.textContent = formatted();
+  text.readOnly = isBusy;
+  const action = (label, isOffered, run) =>
+    button(label, run, { disabled: !isOffered || !!isBusy });
+  const choice = name =>
+    button(name, () => { format = name; draw(); }, { "aria-pressed": `${format === name}` });
+  const restore = old => { [text.value, format] = [old.text, "Text"]; draw(); };
+  show(head, el("h2", keyText(key)), el("div.bar", ["Text", "JSON", "Hex"].map(choice),
+    el("span.dim", revision ? `revision ${revision}, version ${version}, ${size(length)}`
+      : revision === 0 && "does not exist")));
+  show(foot,
+    el("div.bar", action("Save", isEdited() || revision === 0, () => write("PUT", text.value)),
+      action("Upload", 0 <= revision, () => upload.click()),
+      action("Download", revision, () => act(download)),
+      action("History", 1 < oldest(current).version, () => act(readHistory)),
+      action("Delete", revision, () => confirmWrite("Delete the key", "is deleted", "DELETE"))),
+    el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1]),
+      newer != null && el("div.bar.warn",
+        `Somebody else has ${newer ? `written revision ${newer}` : "deleted the key"} meanwhile.`,
+        button("Load theirs", () => load(key)),
+        isEdited() && button("Overwrite it",
+          () => write("PUT", text.value, { key, revision: newer })))),
+    0 < history.length && table(["revision", "version", "value", ""], history.map(old => [
+      old.revision, old.version, el("code", old.text?.slice(0, 60) ?? size(old.length)),
+      action("Edit", old.text != null && current.text != null, () => restore(old))])));
+}

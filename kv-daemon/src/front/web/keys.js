@@ -1,0 +1,161 @@
+// The Keys panel: the keys as a tree. Only the visible rows are drawn, and only they are read
+// again when the store changes, so the cost depends neither on the keys nor on the writes.
+
+import { encodeKey, get, keyOfItem, keyOfText, keyText } from "./api.js";
+import { button, confirm, el, field, show } from "./dom.js";
+import * as editor from "./editor.js";
+import { live } from "./live.js";
+
+const [ROW_HEIGHT, PAGE_ITEMS, REFRESH_MS, HIGHLIGHT_MS] = [28, 2000, 900, 3000];
+
+const prefix = el("input.grow", { type: "search", placeholder: "Search by prefix",
+  "aria-label": "Prefix", oninput: search });
+const separator = el("input", { value: "/", maxlength: 1, style: "width: 2.2rem",
+  oninput: search });
+const [content, note] = [el("div"), el("p.dim")];
+const tree = el("div.tree", { role: "tree", tabindex: 0, "aria-label": "Keys",
+  onkeydown: move, onscroll: () => { readRevision = null; draw(); } }, content);
+export const element = el("div.columns",
+  el("section.card",
+    el("div.bar", prefix, el("label.dim", "split at ", separator), button("New key", create)),
+    note, tree),
+  editor.element);
+
+/** A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. */
+const folderOf = prefix => ({ prefix, items: [], isComplete: false });
+let root = folderOf("");
+/** The lines of the tree. A row without an `item` stands for the items not read yet. */
+let rows = [];
+let [selected, problem, readRevision, readAt] = [null, null, null, 0];
+
+export function update() {
+  const { revision } = live.status;
+  if (readRevision !== revision && readAt + REFRESH_MS < Date.now()) {
+    [readRevision, readAt] = [revision, Date.now()];
+    refresh();
+  }
+  editor.update();
+  draw();
+}
+
+function search() {
+  root = folderOf(keyOfText(prefix.value));
+  [tree.scrollTop, problem] = [0, null];
+  read(root, "", PAGE_ITEMS);
+}
+
+function create() {
+  confirm("New key", "The key is created when you save its value.",
+    ({ key }) => editor.open(keyOfText(key)), field("Key", "key", { value: prefix.value }));
+}
+
+/** Reads the visible part of each folder again. */
+function refresh() {
+  const starts = new Map(root.items.length ? [] : [[root, ""]]);
+  const [first, end] = visibleRange();
+  for (const { folder, item } of rows.slice(first, end)) {
+    if (item && !starts.has(folder)) starts.set(folder, item === folder.items[0] ? "" : item.key);
+  }
+  for (const [folder, start] of starts) read(folder, start, end - first, true);
+}
+
+/** Reads up to `limit` items of a folder from the key `start` on, and merges them into it. */
+async function read(folder, start, limit, isRefresh) {
+  if (folder.isReading) return void (readRevision = null);
+  folder.isReading = true;
+  const query = `keys&stale&limit=${limit}&prefix=${encodeKey(folder.prefix)}`
+    + `&start=${encodeKey(start)}`
+    + (separator.value && `&separator=${encodeKey(keyOfText(separator.value))}`);
+  const ofRoot = root;
+  let failure = null;
+  try {
+    merge(folder, start, await get(`kv?${query}`), isRefresh && folder.wasRead);
+  } catch (refusal) {
+    failure = refusal;
+  }
+  folder.isReading = false;
+  if (ofRoot !== root) return;
+  problem = failure;
+  layOut();
+}
+
+function merge(folder, start, page, highlights) {
+  const old = new Map(folder.items.map(item => [item.key, item]));
+  const end = folder.isComplete ? null : folder.items.at(-1)?.key;
+  const fresh = page.items.map(listed => {
+    const key = keyOfItem(listed);
+    const item = old.get(key) ?? { key };
+    const hasChanged = old.has(key) ? item.revision !== listed.revision : !end || key < end;
+    if (highlights && hasChanged) item.changedAt = Date.now();
+    return Object.assign(item, { revision: listed.revision });
+  });
+  const after = page.next ? folder.items.filter(item => fresh.at(-1).key < item.key) : [];
+  folder.items = [...folder.items.filter(item => item.key < start), ...fresh, ...after];
+  if (!after.length) folder.isComplete = !page.next;
+  folder.wasRead = true;
+}
+
+function layOut() {
+  const rowsOf = (folder, depth) => [
+    ...folder.items.flatMap(item =>
+      [{ folder, item, depth }, ...(item.folder ? rowsOf(item.folder, depth + 1) : [])]),
+    ...(folder.isComplete || problem ? [] : [{ folder, depth }]),
+  ];
+  rows = rowsOf(root, 0);
+  content.style.height = `${rows.length * ROW_HEIGHT}px`;
+  draw();
+}
+
+function visibleRange() {
+  const first = Math.max(0, Math.floor(tree.scrollTop / ROW_HEIGHT) - 5);
+  return [first, first + Math.ceil(tree.clientHeight / ROW_HEIGHT) + 10];
+}
+
+function draw() {
+  const [first, end] = visibleRange();
+  const visible = rows.slice(first, end);
+  show(content, visible.map((row, place) => drawRow(row, first + place)));
+  const { id, carp_epoch } = live.status;
+  note.textContent = problem?.message ?? (root.isComplete && !rows.length ? "No keys here."
+    : `The keys as ${id} has them${carp_epoch ? ", without those of other clusters" : ""}.`);
+  for (const { folder, item } of visible) {
+    if (!item && !folder.isReading) read(folder, folder.items.at(-1)?.key ?? "", PAGE_ITEMS);
+  }
+}
+
+function drawRow({ folder, item, depth }, place) {
+  const style = `top: ${place * ROW_HEIGHT}px; padding-left: ${depth * 1.2 + 0.5}rem`;
+  if (!item) return el("div.row.dim", { style }, "Loading\u2026");
+  const isFolder = !item.revision;
+  const name = keyText(item.key.slice(depth ? folder.prefix.length : 0) || item.key);
+  return el(Date.now() < item.changedAt + HIGHLIGHT_MS ? "div.row.changed" : "div.row", {
+    style, role: "treeitem", id: item === selected && "selected-key", "aria-level": depth + 1,
+    "aria-selected": `${item === selected}`, "aria-expanded": isFolder && `${!!item.folder}`,
+    onclick: () => activate(item),
+  }, el("span.grow", isFolder ? (item.folder ? "\u25be " : "\u25b8 ") : "  ", name),
+  !isFolder && el("small.dim", `rev ${item.revision}`));
+}
+
+/** Opens a key in the editor, or opens or closes a folder. */
+function activate(item) {
+  selected = item;
+  if (item.revision) editor.open(item.key);
+  else item.folder = item.folder ? null : folderOf(item.key);
+  layOut();
+}
+
+function move(event) {
+  const place = rows.findIndex(row => row.item === selected);
+  const steps = { ArrowDown: 1, ArrowUp: -1, PageDown: 15, PageUp: -15, Home: -1e9, End: 1e9 };
+  const toggle = selected?.folder ? "ArrowLeft" : selected?.revision ? null : "ArrowRight";
+  if (event.key in steps) {
+    const next = Math.max(0, Math.min(rows.length - 1, place + steps[event.key]));
+    selected = rows[next]?.item ?? rows[next - 1]?.item ?? null;
+    const top = next * ROW_HEIGHT;
+    tree.scrollTop = Math.min(top, Math.max(tree.scrollTop, top + ROW_HEIGHT - tree.clientHeight));
+    tree.setAttribute("aria-activedescendant", "selected-key");
+    draw();
+  } else if (0 <= place && ["Enter", toggle].includes(event.key)) activate(selected);
+  else return;
+  event.preventDefault();
+}

@@ -1,0 +1,75 @@
+// What the page knows about the cluster. `follow` keeps it up to date from `GET /events`.
+
+import { events } from "./api.js";
+import { sleep } from "./dom.js";
+
+const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
+
+export const live = {
+  status: null,
+  /** Why the status is out of date, if it is. */
+  problem: null,
+  /** The newest entries of this node's log, without gaps. */
+  entries: [],
+  roles: [],
+  /** By node id: each member as it was when its cursors were last known. */
+  lastKnown: new Map(),
+};
+
+const handlers = {
+  role(change) {
+    live.roles = [...live.roles, { ...change, at: Date.now() - change.ago_ms }].slice(-ROLES_MAX);
+  },
+  entries(added) {
+    const before = live.entries.findIndex(entry => entry.index === added[0].index - 1);
+    live.entries = [...live.entries.slice(0, before + 1), ...added].slice(-ENTRIES_MAX);
+  },
+  status(status) {
+    const known = member => (member.match_index == null
+      ? live.lastKnown.get(member.node_id) : { ...member, at: Date.now() });
+    live.lastKnown = new Map(status.members.map(member => [member.node_id, known(member)]));
+    Object.assign(live, { status, problem: null });
+  },
+};
+
+/** Calls `changed` after each change. Reconnects until the token is refused. */
+export async function follow(changed) {
+  while (live.problem?.status !== 401) {
+    // A browser opens only six connections to a node, so hidden tabs give theirs up.
+    while (document.hidden) await sleep(200);
+    const stop = new AbortController();
+    const stopIfSilent = () => setTimeout(() => stop.abort(), SILENCE_MAX_MS);
+    let [timer, roles] = [stopIfSilent(), []];
+    try {
+      for await (const [name, data] of events("events", stop.signal)) {
+        clearTimeout(timer);
+        timer = stopIfSilent();
+        // Each stream begins with all changes of the role.
+        if (roles) [live.roles, roles] = [roles, null];
+        handlers[name]?.(data);
+        if (name === "status") changed();
+        if (document.hidden) break;
+      }
+    } catch (problem) {
+      live.problem = problem;
+      changed();
+    }
+    stop.abort();
+    await sleep(live.problem ? 1000 : 100);
+  }
+}
+
+/** The voters, those that answer and those that do not, and how many more may fail. */
+export function majority() {
+  const { members, quorum, failure_tolerance } = live.status;
+  const voters = members.filter(member => member.voter);
+  const up = voters.filter(member => member.reachable !== false);
+  const down = voters.filter(member => member.reachable === false);
+  return { voters, up, down, quorum, spare: failure_tolerance ?? up.length - quorum };
+}
+
+/** The commit index of the cluster. The leader may know more than this node. */
+export const committed = () =>
+  Math.max(live.status.commit_index, ...live.status.members.map(member => member.commit_index));
+
+export const roleOf = member => (member.reachable === false ? "unreachable" : member.role);

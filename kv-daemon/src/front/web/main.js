@@ -1,0 +1,52 @@
+// Starts the page: chooses the panel, asks for the token, and redraws when the cluster changes.
+// A panel is a module with an `element`, and a function `update` that is called while it is shown.
+
+import * as cluster from "./cluster.js";
+import { confirm, el, field, show } from "./dom.js";
+import { verdict } from "./explain.js";
+import * as keys from "./keys.js";
+import { follow, live } from "./live.js";
+import * as log from "./log.js";
+import * as rates from "./rates.js";
+import * as shards from "./shards.js";
+
+const panels = { "#cluster": cluster, "#log": log, "#keys": keys, "#rates": rates,
+  "#shards": shards };
+const find = id => document.getElementById(id);
+
+function update() {
+  const { status, problem } = live;
+  const chosen = location.hash in panels ? location.hash : "#cluster";
+  for (const link of document.querySelectorAll("nav a")) {
+    link.ariaCurrent = link.hash === chosen ? "page" : null;
+  }
+  if (problem?.status === 401) {
+    const text = sessionStorage.token ? "The token was refused." : "This cluster needs a token.";
+    show(find("verdict"), el("p.verdict.bad", el("b", text)));
+    find("panel").replaceChildren();
+    return askForToken(text);
+  }
+  if (status || problem) show(find("verdict"), verdict());
+  if (!status) return;
+  document.title = `${status.id} - raft-kv`;
+  find("node").textContent = `as seen by ${status.id}`;
+  const panel = panels[chosen];
+  if (!panel.element.isConnected) find("panel").replaceChildren(panel.element);
+  panel.update();
+}
+
+function askForToken(why = "") {
+  if (document.querySelector("dialog [name=token]")) return;
+  const text = `${why} Enter one that "kv token new" has made, or nothing to forget the token. `
+    + "It is kept until this tab is closed.";
+  // Reloading discards everything that was read with the previous token.
+  confirm("Use token", text, ({ token }) => {
+    sessionStorage.token = token.trim();
+    location.reload();
+  }, field("Token", "token", { type: "password", required: false, pattern: "[ -~]*" }));
+}
+
+find("token").onclick = () => askForToken();
+onhashchange = update;
+follow(update);
+rates.collect();
