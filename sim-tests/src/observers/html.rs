@@ -2,13 +2,14 @@
 //! terms and log indexes at any chosen time. The page loads no other files.
 //!
 //! This module collects the data, and the script in `page.html` draws it. The data consists of
-//! rows: arrays whose fields are described below. Times are in microseconds.
+//! rows: arrays whose fields are described below. Times are in microseconds. The nodes and their
+//! logs are drawn by the same code as on the server's web page.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use raft_core::types::Time;
+use raft_core::types::{Index, Term, Time};
 use serde_json::{Value, json};
 
 use super::summary::RunSummary;
@@ -37,8 +38,8 @@ struct PageData {
     in_flight: BTreeMap<CopyId, InFlight>,
     /// `[machine, time, role, term]`, at each change.
     roles: Vec<Value>,
-    /// `[machine, time, last, durable, committed, applied, snapshot]`: the log indexes, at each
-    /// change.
+    /// `[machine, time, last, durable, committed, applied, snapshot, terms]`: the log indexes, at
+    /// each change. `terms` is the result of [`newest_terms`].
     cursors: VecDeque<Value>,
     /// `[start, end, text, machine]`.
     faults: Vec<Value>,
@@ -79,12 +80,19 @@ struct RecordedState {
     role: &'static str,
     term: u64,
     cursors: [u64; 5],
+    /// The term of the last entry, which changes alone when that entry is replaced.
+    last_term: u64,
 }
 
 /// The maximum number of rows of each kind on a page. The newest are kept.
 const ROWS_MAX: usize = 60_000;
 
+/// How many entries of each log the page draws.
+const ENTRIES_DRAWN: u64 = 8;
+
 const TEMPLATE: &str = include_str!("page.html");
+const DRAWING_SCRIPT: &str = include_str!("../../../kv-daemon/src/front/web/drawing.js");
+const DRAWING_STYLE: &str = include_str!("../../../kv-daemon/src/front/web/drawing.css");
 
 impl Page {
     /// An empty page for a run of this plan.
@@ -127,11 +135,14 @@ impl Page {
             "name": self.name, "plan": self.plan, "machines": data.machines, "end": end,
             "failure": failure, "truncated": data.truncated, "messages": data.messages,
             "roles": data.roles, "cursors": data.cursors, "faults": data.faults,
-            "ops": data.ops, "lines": data.lines,
+            "ops": data.ops, "lines": data.lines, "entries_drawn": ENTRIES_DRAWN,
         });
         // The data must not be able to end the script element that holds it.
         let data = data.to_string().replace('<', "\\u003c");
-        TEMPLATE.replace("/*DATA*/null", &data)
+        TEMPLATE
+            .replace("/*DRAWING_STYLE*/", DRAWING_STYLE)
+            .replace("/*DRAWING_SCRIPT*/", DRAWING_SCRIPT)
+            .replace("/*DATA*/null", &data)
     }
 }
 
@@ -225,10 +236,11 @@ impl PageData {
         let cursors =
             [last, log.durable(), log.committed(), log.applied(), snapshot].map(|index| index.0);
         let last_recorded = &mut self.last_recorded[usize::from(machine.0)];
-        if last_recorded.cursors != cursors {
-            last_recorded.cursors = cursors;
+        if (last_recorded.cursors, last_recorded.last_term) != (cursors, log.last().term.0) {
+            (last_recorded.cursors, last_recorded.last_term) = (cursors, log.last().term.0);
+            let terms = newest_terms(last, |index| log.term_at(index));
             let [last, durable, committed, applied, snapshot] = cursors;
-            let row = json!([machine.0, at, last, durable, committed, applied, snapshot]);
+            let row = json!([machine.0, at, last, durable, committed, applied, snapshot, terms]);
             self.cursors.push_back(row);
             self.truncated |= trim(&mut self.cursors);
         }
@@ -255,6 +267,15 @@ impl PageData {
         self.messages.push_back(json!([from.0, to.0, sent, ended, kind, text, lost]));
         self.truncated |= trim(&mut self.messages);
     }
+}
+
+/// The terms of the entries that are drawn: `[index, term]` for the first entry of each term.
+fn newest_terms(last: Index, term_at: impl Fn(Index) -> Option<Term>) -> Vec<[u64; 2]> {
+    let indexes = last.0.saturating_sub(ENTRIES_DRAWN) + 1..=last.0;
+    let terms = indexes.filter_map(|index| Some([index, term_at(Index(index))?.0]));
+    let mut terms: Vec<[u64; 2]> = terms.collect();
+    terms.dedup_by_key(|[_, term]| *term);
+    terms
 }
 
 /// Drops the oldest row if there are more than [`ROWS_MAX`]. Returns whether it did.
