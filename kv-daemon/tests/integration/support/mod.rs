@@ -10,10 +10,12 @@
 //! | `kv`, `fake_server` | runs of the program `kv`, and a server with scripted answers for it |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
+//! | `browser` | a headless Chromium, for the web page |
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `hosts`, `host_cluster` | simulated hosts that can be disconnected, and a cluster on them |
 //! | `sandbox`, `files`, `random` | directories and ports, damaged files, random numbers |
 
+pub mod browser;
 pub mod cluster;
 pub mod daemon;
 pub mod dev;

@@ -1,0 +1,221 @@
+//! The Cluster, Log and Rates panels of the web page, and its tokens, in a browser and with real
+//! nodes.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::support::browser::{Browser, Tab};
+use crate::support::cluster::Cluster;
+use crate::support::http::{Request, send_once};
+use crate::support::kv::{kv, new_token};
+use crate::support::sandbox::Sandbox;
+use crate::support::{SetOnDrop, number_from_env, wait_until};
+
+/// The statuses with which requests are refused during an election or a change of the members.
+const TRANSIENT: [&str; 3] = ["409", "503", "504"];
+
+/// Confirms the open dialog, and again while the change is refused.
+fn confirm(tab: &Tab<'_>) {
+    wait_until("the change is accepted", || {
+        tab.click("dialog .primary", "");
+        tab.wait("!document.querySelector('dialog .primary:disabled')");
+        tab.evaluate("!document.querySelector('dialog[open]')") == true
+    });
+    tab.wait_count("dialog", 0);
+}
+
+#[test]
+fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::prepare(4, &[]);
+    let fourth = cluster.setup(3).address();
+    for node in 0..3 {
+        cluster.setup(node).peers.retain(|peer| *peer != fourth);
+        cluster.start_node(node);
+    }
+    let leader = cluster.wait_leader();
+    let follower = (leader + 1) % 3;
+    let tab = browser.open_panel(cluster.ports()[follower], "cluster");
+    tab.wait_text(".verdict", "3 of 3 voting nodes answer, and a write needs 2. 1 more may fail.");
+
+    tab.click("button", "Make leader");
+    let name = tab.text("dialog h2").replace("Hand over to ", "");
+    confirm(&tab);
+    tab.wait_text(".member.leader", &name);
+
+    tab.click("button", "Add a node");
+    tab.wait_text("dialog", "A write then needs 3 of 4 voters");
+    tab.fill("[name=address]", &fourth);
+    tab.click("[name=replica]", "");
+    tab.press("Enter");
+    tab.wait_text("dialog .bad", &format!("No node answers at {fourth}"));
+    // The new node waits for the others to be new too, so it does not join by itself.
+    cluster.setup(3).peers = vec![format!("127.0.0.1:{}", cluster.sandbox.port())];
+    cluster.start_node(3);
+    confirm(&tab);
+    tab.wait_text(".member.learner", "a read replica");
+    tab.screenshot("cluster");
+
+    tab.click("[aria-label='Promote: node4']", "");
+    confirm(&tab);
+    cluster.wait_voters(&[0, 1, 2, 3]);
+    tab.wait_text(".verdict", "4 of 4 voting nodes answer, and a write needs 3.");
+    tab.click("[aria-label='Remove: node4']", "");
+    tab.wait_text("dialog", "A write then needs 2 of 3 voters");
+    confirm(&tab);
+    cluster.wait_voters(&[0, 1, 2]);
+    tab.wait_count(".member", 3);
+    browser.assert_clean_console(&TRANSIENT);
+}
+
+/// `RATES_SECONDS=60` collects rates for longer, for the screenshot.
+#[test]
+fn the_log_and_the_rates_go_on_while_the_leader_is_killed() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.wait_leader();
+    let follower = cluster.others(leader)[0];
+    let port = cluster.ports()[follower];
+    let tab = browser.open_panel(port, "log");
+    cluster.put(leader, "/kv/color", b"blue");
+    tab.wait_text("td", "put color");
+    let index = cluster.health(leader).unwrap().commit_index;
+    tab.wait_count(&format!(".entry.applied[title^='entry {index} ']"), 3);
+
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_done);
+        scope.spawn(|| {
+            for number in (0..).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                let _ = send_once(port, &Request::put(&format!("/kv/job/{number}"), b"queued"));
+                std::thread::sleep(Duration::from_millis(20 + number / 50 % 5 * 15));
+            }
+        });
+        tab.wait_text("td", "put job/");
+        cluster.kill(leader);
+        tab.wait_text(".verdict", &format!("Working without {}.", cluster.name(leader)));
+        tab.wait_text(".log.unreachable", "behind");
+        let next = cluster.wait_leader();
+        let term = cluster.health(next).unwrap().term;
+        tab.wait_text(".timeline", &format!("term {term}: {}", cluster.name(next)));
+        tab.wait_text(".log.leader .entry", &format!("term {term}"));
+        tab.screenshot("log");
+
+        tab.click("nav a", "Rates");
+        std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
+        assert_eq!(cluster.call(follower, &Request::post("/cluster/snapshot", b"")).status, 200);
+        std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
+        tab.wait_text(".legend", "taken 1");
+        for line in ["HTTP", "p99", "syncs", "process"] {
+            tab.wait(&format!("/{line} [\\d.]*[1-9]/.test(document.body.innerText)"));
+        }
+        tab.set_color_scheme("dark");
+        tab.screenshot("rates");
+    });
+    browser.assert_clean_console(&[]);
+
+    // The page outlives its own node.
+    cluster.kill(follower);
+    tab.wait_text(".verdict", "The node does not answer. Try node");
+    cluster.start_all();
+    tab.wait_text(".verdict", "Healthy.");
+    browser.assert_clean_console(&["net::ERR_", "503"]);
+}
+
+#[test]
+fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::start(3, &["--election-timeout", "1500ms"]);
+    let survivor = cluster.wait_leader();
+    for key in ["color", "shape", "size", "owner", "price"] {
+        cluster.put(survivor, &format!("/kv/{key}"), b"1");
+    }
+    let tab = browser.open_panel(cluster.ports()[survivor], "log");
+    let index = cluster.health(survivor).unwrap().commit_index;
+    tab.wait_count(&format!(".entry.applied[title^='entry {index} ']"), 3);
+    let others = cluster.others(survivor);
+    others.iter().for_each(|other| cluster.kill(*other));
+    // Usually the leader has not given up yet, and appends it. Otherwise the page repeats it.
+    tab.click("button", "Try a write");
+
+    tab.wait_text(".verdict", "Only 1 of 3 voting nodes answers, and a write needs 2.");
+    tab.wait_text("details", "Now there is no leader.");
+    tab.wait_text(".why", "1 copy, but 2 are needed");
+    tab.wait("/has been waiting for [\\d.]+ s: 2 nodes must/.test(document.body.innerText)");
+    tab.screenshot("no-majority-log");
+    tab.click("nav a", "Cluster");
+    tab.wait_count(".member.unreachable", 2);
+    tab.screenshot("no-majority-cluster");
+
+    tab.resize(390, 800);
+    tab.set_color_scheme("dark");
+    tab.click("nav a", "Log");
+    tab.wait_text(".bar", "Your write has been waiting");
+    tab.screenshot("no-majority-phone");
+    assert_eq!(cluster.call(survivor, &Request::get("/kv/ui/test?stale")).status, 404);
+
+    cluster.start_node(others[0]);
+    tab.wait_text(".bar", "Your write was confirmed");
+    tab.wait_count(".why", 0);
+    assert!(!cluster.get(others[0], "/kv/ui/test").is_empty());
+    browser.assert_clean_console(&["503"]);
+}
+
+#[test]
+fn the_page_can_do_only_what_its_token_allows() {
+    let Some(browser) = Browser::start() else { return };
+    let sandbox = Sandbox::new();
+    let path = |name: &str| sandbox.path(name).display().to_string();
+    let (tokens, certs) = (path("tokens"), path("certs"));
+    assert_eq!(kv(&["dev", "certs", &certs]).code, Some(0));
+    let admin = new_token(&tokens, "admin", &["--role", "admin"]);
+    let only_admin = std::fs::read(&tokens).unwrap();
+    let reader = new_token(&tokens, "reader", &["--prefix", "app/"]);
+    let flags = format!(
+        "--auth-file {tokens} --peer-cert {certs}/node.pem --peer-key {certs}/node-key.pem \
+         --peer-ca {certs}/ca.pem"
+    );
+    let mut cluster = Cluster::prepare(3, &flags.split(' ').collect::<Vec<_>>());
+    cluster.start_all();
+    (0..3).for_each(|node| cluster.daemon(node).wait_ready());
+    let bearer = format!("Authorization: Bearer {admin}");
+    let call = |request: Request<'_>| cluster.call(0, &request.with(&[&bearer]));
+    for target in ["/kv/app/color", "/kv/secret"] {
+        wait_until("the key is written", || call(Request::put(target, b"blue")).status < 300);
+    }
+    let is_leader = call(Request::get("/health")).json()["role"] == "leader";
+    let tab = browser.open_panel(cluster.ports()[usize::from(is_leader)], "log");
+    let enter = |token: &str| {
+        tab.fill("[name=token]", token);
+        tab.press("Enter");
+    };
+
+    tab.wait_text("dialog", "This cluster needs a token.");
+    enter("wrong");
+    tab.wait_text("dialog", "The token was refused.");
+    enter(&reader);
+    tab.wait_text("td", "put app/color");
+    tab.wait_text("td", "your token may not see it");
+    assert!(!tab.text("body").contains("secret"));
+    // The follower gets the cursors of the others from the leader, with its certificate.
+    tab.wait_count(".entry.applied[title^='entry 1 ']", 3);
+
+    tab.click("nav a", "Cluster");
+    tab.click("button", "Remove");
+    tab.click("dialog .primary", "");
+    tab.wait_text("dialog .bad", "This needs the role `admin`.");
+    tab.click("dialog button", "Cancel");
+
+    tab.click("nav a", "Keys");
+    tab.wait_text("p", "Only keys that begin with `app/`.");
+    tab.fill("[type=search]", "app/");
+    tab.click(".row", "app/color");
+    tab.fill("textarea", "red");
+    tab.click("button", "Save");
+    tab.wait_text(".editor .bad", "This needs the role `write`.");
+
+    std::fs::write(&tokens, only_admin).unwrap();
+    tab.wait_text("dialog", "The token was refused.");
+    assert!(!tab.text("body").contains("app/color"));
+    browser.assert_clean_console(&["401", "403"]);
+}
