@@ -26,6 +26,8 @@ pub mod http_api {}
 pub mod kv {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+#[doc = include_str!("web.md")]
+pub mod web {}
 #[doc = include_str!("deploy.md")]
 pub mod deploy {}
 #[doc = include_str!("secure.md")]
@@ -87,6 +89,8 @@ pub mod decisions {
     pub mod snapshots_are_verified_before_use {}
     #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]
     pub mod submitted_commands_are_answered_locally {}
+    #[doc = include_str!("decisions/the-web-page-samples.md")]
+    pub mod the_web_page_samples {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]
     pub mod two_streams_per_peer {}
     #[doc = include_str!("decisions/why-raft-and-memory.md")]
