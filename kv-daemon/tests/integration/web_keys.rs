@@ -1,7 +1,7 @@
 //! The Keys panel of the web page, in a browser and with three real nodes, and what the page costs.
 //!
-//! `COST_SECONDS=20 cargo test --release -p kv-daemon --test integration web_keys::ten --
-//! --nocapture` prints the figures of `docs/performance.md`.
+//! `COST_SECONDS=20 cargo test --workspace --test integration web_keys::ten -- --nocapture`
+//! prints the figures of `docs/performance.md`.
 
 use std::fs;
 use std::time::{Duration, Instant};
