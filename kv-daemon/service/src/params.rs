@@ -47,6 +47,12 @@ pub struct Params<'a> {
 type Param<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 impl<'a> Params<'a> {
+    /// Whether no parameters are left. Most requests have none.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.left.is_empty()
+    }
+
     /// Splits and decodes a query, as for HTML forms: `+` is a space, `%2B` is a plus.
     pub fn parse(query: &'a str) -> Result<Params<'a>, BadParam> {
         let mut left: Vec<Param<'a>> = Vec::new();

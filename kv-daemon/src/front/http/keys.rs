@@ -120,8 +120,10 @@ pub fn ask_in_background(
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let key = context.key()?;
     context.check_key_access(&key, Role::Write)?;
-    let with_previous = context.params.take_flag("prev")?;
-    let expiry = expiry(&mut context)?;
+    let (with_previous, expiry) = match context.params.is_empty() {
+        true => (false, Expiry::Never),
+        false => (context.params.take_flag("prev")?, expiry(&mut context)?),
+    };
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
     // Both cases share one `await`. With two, `condition` would make the whole future larger.
@@ -300,11 +302,11 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
 }
 
 fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refused> {
-    let cas = context.params.take_number("cas")?;
-    context.refuse_more_params()?;
-    if context.has_no_optional_headers && cas.is_none() {
+    if context.has_no_optional_headers && context.params.is_empty() {
         return Ok(Condition::default());
     }
+    let cas = context.params.take_number("cas")?;
+    context.refuse_more_params()?;
     Ok(Condition { retry_key: context.retry_key()?, ..condition::of_write(context.headers, cas)? })
 }
 
@@ -356,13 +358,15 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
     let is_plain = key.iter().fold(true, |all, byte| {
         all & (b' '..=b'~').contains(byte) & (*byte != b'"') & (*byte != b'\\')
     });
-    let (name, text): (&str, Cow<'_, str>) = match std::str::from_utf8(key) {
-        Ok(text) if is_plain => ("key", text.into()),
-        Ok(text) => {
-            let quoted = serde_json::to_string(text).expect("a string has a JSON form");
-            ("key", quoted[1..quoted.len() - 1].to_owned().into())
-        }
-        Err(_) => ("key_b64", STANDARD.encode(key).into()),
+    let (name, text): (&str, Cow<'_, [u8]>) = match is_plain {
+        true => ("key", key.into()),
+        false => match std::str::from_utf8(key) {
+            Ok(text) => {
+                let quoted = serde_json::to_vec(text).expect("a string has a JSON form");
+                ("key", quoted[1..quoted.len() - 1].to_vec().into())
+            }
+            Err(_) => ("key_b64", STANDARD.encode(key).into_bytes().into()),
+        },
     };
     let [open, colon, then_revision, then_version, then_created, close] = if pretty {
         [
@@ -377,11 +381,8 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
         ["{\"", "\":\"", "\",\"revision\":", ",\"version\":", ",\"created\":", "}\n"]
     };
     let (mut revision_digits, mut version_digits) = (itoa::Buffer::new(), itoa::Buffer::new());
-    let parts = [
-        open,
-        name,
-        colon,
-        &text,
+    let before_key = [open, name, colon];
+    let after_key = [
         then_revision,
         revision_digits.format(revision),
         then_version,
@@ -391,8 +392,11 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
         close,
     ];
     // With the exact capacity, the vector becomes the body without another allocation.
-    let mut out = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
-    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    let length = |parts: &[&str]| parts.iter().map(|part| part.len()).sum::<usize>();
+    let mut out = Vec::with_capacity(length(&before_key) + text.len() + length(&after_key));
+    before_key.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    out.extend_from_slice(&text);
+    after_key.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
     out
 }
 
