@@ -89,6 +89,8 @@ pub mod decisions {
     pub mod snapshots_are_verified_before_use {}
     #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]
     pub mod submitted_commands_are_answered_locally {}
+    #[doc = include_str!("decisions/the-destination-drives-a-move.md")]
+    pub mod the_destination_drives_a_move {}
     #[doc = include_str!("decisions/the-web-page-samples.md")]
     pub mod the_web_page_samples {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]

@@ -14,6 +14,10 @@
 //! significant bit first. If no slot epoch is more than 15 above the smallest, 4 bits are enough: 8
 //! KiB for 16,384 slots, or 11 KB as base64.
 //!
+//! While slots are planned to move, `slot_targets` has the target of each slot, in the same form as
+//! `slot_owners`, and `slots_planned` says how many slots the plan moves in total. `pace` is left
+//! out if it is the default ([`Pace`]).
+//!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
 //! untrusted: no input can cause a panic, or use time or memory out of proportion to its length.
@@ -27,7 +31,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::shard_map::{
-    Epoch, MEMBERS_MAX, Member, MemberError, MemberId, MemberState, NAME_BYTES_MAX, ShardMap,
+    Epoch, MEMBERS_MAX, Member, MemberError, MemberId, MemberState, NAME_BYTES_MAX, Pace, ShardMap,
     excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
@@ -78,14 +82,14 @@ pub enum ShardMapError {
     Missing(&'static str),
     /// A field is not base64.
     Base64(&'static str),
-    /// `slot_owners` does not have two bytes for each slot.
+    /// `slot_owners` or `slot_targets` does not have two bytes for each slot.
     WrongLength {
         /// The number of bytes it should have.
         expected: usize,
         /// The number of bytes it has.
         found: usize,
     },
-    /// The owner of a slot is not in the list of members.
+    /// The owner or the target of a slot is not in the list of members.
     UnknownOwner {
         /// The slot.
         slot: Slot,
@@ -119,6 +123,8 @@ pub enum ShardMapError {
     /// The map is newer than the current map, but this slot's epoch decreased, or its owner changed
     /// while its epoch stayed the same.
     InconsistentSlotEpoch(Slot),
+    /// The new map leaves out this member, which still owns slots or is the target of some.
+    OwnerMissing(MemberId),
     /// The map's name, seed or number of slots differs from that of the map it should replace.
     DifferentMap {
         /// The name of the current map.
@@ -164,13 +170,13 @@ impl fmt::Display for ShardMapError {
             ShardMapError::WrongLength { expected, found } => {
                 write!(
                     f,
-                    "\"slot_owners\" has {found} bytes, but must have {expected}: 2 for each slot"
+                    "a table of slots has {found} bytes, but must have {expected}: 2 for each slot"
                 )
             }
             ShardMapError::UnknownOwner { slot, member } => {
                 write!(
                     f,
-                    "\"slot_owners\" gives slot {slot} to members[{member}], which does not exist"
+                    "the shard map gives slot {slot} to members[{member}], which does not exist"
                 )
             }
             ShardMapError::WrongCount { id, listed, owned } => {
@@ -199,6 +205,11 @@ impl fmt::Display for ShardMapError {
                 f,
                 "the epoch of slot {slot} is inconsistent with the shard map in force; \
                  make the new map with kv carp plan --out FILE"
+            ),
+            ShardMapError::OwnerMissing(id) => write!(
+                f,
+                "cluster {id} still owns slots, so the new map has to list it; drain it first with \
+                 kv carp drain {id}"
             ),
             ShardMapError::DifferentMap { ours, theirs } => write!(
                 f,
@@ -233,6 +244,12 @@ struct MapJson {
     slot_owners: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_epochs: Option<SlotEpochs>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slot_targets: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slots_planned: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pace: Option<Pace>,
 }
 
 /// The epoch of each slot, packed.
@@ -276,10 +293,12 @@ impl ShardMap {
             slot_bits: Some(self.slots.bits()),
             ttl_s: Some(self.ttl_s),
             members: members.collect(),
-            slot_owners: Some(base64_of(
-                self.slot_owners.iter().flat_map(|owner| owner.to_le_bytes()),
-            )),
+            slot_owners: Some(encode_indexes(&self.slot_owners)),
             slot_epochs: moved.then(|| SlotEpochs::pack(&self.slot_epochs)),
+            slot_targets: (self.slot_targets != self.slot_owners)
+                .then(|| encode_indexes(&self.slot_targets)),
+            slots_planned: (self.slots_planned != 0).then_some(self.slots_planned),
+            pace: (self.pace != Pace::default()).then_some(self.pace),
         };
         serde_json::to_string(&json).expect("strings and numbers always become JSON")
     }
@@ -293,13 +312,11 @@ impl ShardMap {
         let bits = parsed.slot_bits.ok_or(ShardMapError::Missing("slot_bits"))?;
         let slots = SlotBits::new(bits).ok_or(ShardMapError::SlotBits(bits))?;
         let slot_owners = parsed.slot_owners.ok_or(ShardMapError::Missing("slot_owners"))?;
-        let slot_owners = STANDARD.decode(slot_owners);
-        let slot_owners = slot_owners.map_err(|_| ShardMapError::Base64("slot_owners"))?;
-        let (expected, found) = (2 * slots.count(), slot_owners.len());
-        if found != expected {
-            return Err(ShardMapError::WrongLength { expected, found });
-        }
-        let owner = |pair: &[u8]| u16::from_le_bytes([pair[0], pair[1]]);
+        let slot_owners = decode_indexes("slot_owners", &slot_owners, slots)?;
+        let slot_targets = match parsed.slot_targets {
+            Some(targets) => decode_indexes("slot_targets", &targets, slots)?,
+            None => slot_owners.clone(),
+        };
         let slot_epochs = match parsed.slot_epochs {
             Some(epochs) => epochs.unpack(slots)?,
             None => vec![1; slots.count()],
@@ -312,8 +329,11 @@ impl ShardMap {
             seed: parsed.seed.ok_or(ShardMapError::Missing("seed"))?,
             ttl_s: parsed.ttl_s.unwrap_or(ShardMap::TTL_S),
             members: members(parsed.members)?,
-            slot_owners: slot_owners.chunks_exact(2).map(owner).collect(),
+            slot_owners,
             slot_epochs,
+            slot_targets,
+            slots_planned: parsed.slots_planned.unwrap_or(0),
+            pace: parsed.pace.unwrap_or_default(),
         };
         map.check()?;
         for ((member, listed), owned) in map.members.iter().zip(listed).zip(map.slot_counts()) {
@@ -347,21 +367,22 @@ impl ShardMap {
             ShardMap::with_members(&parsed.name, slots, parsed.seed.unwrap_or(0), members)?;
         map.epoch = parsed.epoch.unwrap_or(map.epoch);
         map.ttl_s = parsed.ttl_s.unwrap_or(ShardMap::TTL_S);
+        map.pace = parsed.pace.unwrap_or_default();
         map.check()?;
         Ok(map)
     }
 
-    /// Reads a map that should replace this one. A text that has slot owners is read as by
-    /// [`ShardMap::from_json`]. If the text lists only members, the slot owners are computed with
-    /// the fewest moves. A missing `ttl_s`, `seed` or `slot_bits` keeps its current value. A
+    /// Reads a map that should replace this one. The text sets only the targets of the slots, never
+    /// their owners, because the data has to move first. If the text has a table of slots, the
+    /// targets are taken from there. If it lists only members, the targets are computed with the
+    /// fewest moves. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current value. A
     /// missing epoch counts as 1, so the text is refused if this map's epoch is above 1. The caller
     /// still has to pass the result to [`ShardMap::replace`], which checks whether the result may
     /// replace this map.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = read(bytes)?;
-        if parsed.slot_owners.is_some() {
-            return ShardMap::from_json(bytes);
-        }
+        let complete = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
+        let targets = complete.transpose()?.map(|map| map.slot_targets);
         let same_map = parsed.name == self.name
             && parsed.slot_bits.is_none_or(|bits| bits == self.slots.bits())
             && parsed.seed.is_none_or(|seed| seed == self.seed);
@@ -377,11 +398,12 @@ impl ShardMap {
         }
         let mut updated = self.clone();
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
+        updated.pace = parsed.pace.unwrap_or(self.pace);
         let members = members(parsed.members)?;
-        // With the same epoch and members, the text describes the current map. Skip rebalancing in
-        // that case, because it could change the slot owners.
-        if epoch != self.epoch || members != self.members {
-            updated.rebalance(members)?;
+        // A text that describes the current map must not change it, and planning again could.
+        let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
+        if epoch != self.epoch || members != self.members || !has_same_targets {
+            updated.retarget(members, targets)?;
         }
         updated.epoch = epoch;
         updated.check()?;
@@ -459,6 +481,23 @@ fn member_id(name: String) -> Result<MemberId, ShardMapError> {
 
 fn default_weight() -> u32 {
     1
+}
+
+fn encode_indexes(indexes: &[u16]) -> String {
+    base64_of(indexes.iter().flat_map(|index| index.to_le_bytes()))
+}
+
+fn decode_indexes(
+    field: &'static str,
+    text: &str,
+    slots: SlotBits,
+) -> Result<Vec<u16>, ShardMapError> {
+    let bytes = STANDARD.decode(text).map_err(|_| ShardMapError::Base64(field))?;
+    let (expected, found) = (2 * slots.count(), bytes.len());
+    if found != expected {
+        return Err(ShardMapError::WrongLength { expected, found });
+    }
+    Ok(bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect())
 }
 
 fn base64_of(bytes: impl Iterator<Item = u8>) -> String {

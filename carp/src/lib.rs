@@ -35,16 +35,17 @@
 //! ```text
 //! key --(slots: XXH64)--> slot --(shard_map)--> member
 //!                                     ^
-//!        change -> plan (quotas, fewest moves) -> apply_plan: the next epoch
+//!        change -> plan (quotas, fewest moves) -> start_plan -> moves -> publish
 //!                                     |
 //!                       json: stored, sent -> router (clients), corrected by redirects
 //! ```
 //!
 //! - [`slots`]: the slot of a key, and how the members rank for a slot. Integer arithmetic only.
 //! - [`plan`]: quotas, and the fewest moves that meet them.
-//! - [`shard_map`]: members, slot owners and epoch; always valid.
+//! - [`shard_map`]: members, the owner and the target of each slot, and the epoch; always valid.
 //! - [`json`]: reads and writes the map as JSON.
 //! - [`ownership`]: which slots one cluster serves, according to that cluster's Raft log.
+//! - [`moves`]: the steps by which slots move from one cluster to another.
 //! - [`router`]: the client's copy of the map.
 //! - [`spread`]: measures how evenly keys are spread.
 //! - [`draft`]: CARP v1.0, bit for bit.
@@ -56,6 +57,7 @@
 
 pub mod draft;
 pub mod json;
+pub mod moves;
 pub mod ownership;
 pub mod plan;
 pub mod router;
@@ -67,5 +69,5 @@ pub use json::ShardMapError;
 pub use ownership::{MapRefused, Ownership, SlotState};
 pub use plan::{Change, Plan, PlanError};
 pub use router::{Moved, Router};
-pub use shard_map::{Epoch, Member, MemberId, MemberState, Route, ShardMap};
+pub use shard_map::{Epoch, Member, MemberId, MemberState, Pace, Route, ShardMap};
 pub use slots::{Slot, SlotBits};

@@ -1,127 +1,108 @@
-//! Tracks which slots (hash buckets of keys) one cluster serves. The shard map names the owner of
-//! each slot. `Ownership`, which each cluster keeps in its own Raft log, records whether the
-//! cluster has started serving the slots it owns.
+//! Tracks which slots (hash buckets of keys) one cluster serves. Each cluster keeps its `Ownership`
+//! in its own Raft log, and checks it whenever it applies a write or answers a read.
 //!
-//! A cluster that installs a newer map follows two rules, so that no slot is ever served by two
-//! clusters:
-//!
-//! - It gives up a slot only if the slot holds no keys. A map that would take away slots with keys
-//!   is refused ([`MapRefused::HoldsKeys`] reports the number of keys), and the old map stays in
-//!   force.
-//! - A slot it gains is *importing*: it is not served until the previous owner reports that it has
-//!   released the slot ([`MapProgress`], [`Ownership::complete_handoffs`]). Until this *handoff*
-//!   completes, requests go to the previous owner.
-//!
-//! ```text
-//!  elsewhere --(a map assigns it to us)--> importing --(the previous owner released it)--> serving
-//!      ^                                       |                                              |
-//!      |<--(a map assigns it to another)-------'                                              |
-//!      '<--(a map assigns it to another, and it holds no key)---------------------------------'
-//! ```
-//!
-//! A cluster may gain a slot and lose it again without ever serving it: either a newer map took the
-//! slot away during the import, or this cluster missed the map that assigned the slot to it. The
-//! previous owner may then still serve the slot. Until that owner has released the slot, this
-//! cluster keeps its [`MapProgress::released_up_to`] below the epoch (map version) in which it lost
-//! the slot, so that the next owner keeps waiting.
+//! The owner of a slot changes in the logs of the two clusters between which the slot moves
+//! ([`crate::moves`]). The shard map is updated afterwards. Until then, these two clusters know
+//! more than the map, and remember the new owner as *unpublished*. The slot epoch (the number of
+//! owners that a slot has had) tells which information is newer.
 //!
 //! All of this is deterministic: replicas that apply the same commands have the same ownership.
-//! Slots cannot move together with their keys yet; that will need more slot states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::json::ShardMapError;
+use crate::moves::{CancelReason, Export, ExportState, Import};
 use crate::router::Moved;
 use crate::shard_map::{Epoch, Member, MemberId, ShardMap};
-use crate::slots::Slot;
+use crate::slots::{Slot, slot_hash};
 
 /// The maximum length of an [`Ownership`] as JSON, in bytes. It leaves room for a shard map with
-/// every quote escaped, and the slots of all handoffs.
-pub const OWNERSHIP_BYTES_MAX: usize = 8 << 20;
+/// every quote escaped, and an unpublished owner for each slot.
+pub const OWNERSHIP_BYTES_MAX: usize = 32 << 20;
 
-/// The slots of a shard map that one cluster serves. Invariants:
-///
-/// - the cluster is a member of the map;
-/// - a slot is imported by at most one handoff, and only if the map assigns it to this cluster.
+/// The slots of a shard map that one cluster serves. A cluster that is not a member of the map
+/// serves no slots: it is about to be added, or was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
-    cluster: MemberId,
-    map: ShardMap,
-    /// Slots that were assigned to this cluster and are not known to be released by their previous
-    /// owner.
-    handoffs: Vec<Handoff>,
+    pub(crate) cluster: MemberId,
+    pub(crate) map: Arc<ShardMap>,
+    pub(crate) moves: MoveRecords,
     /// The state of each slot, derived from the fields above.
-    slots: Vec<StoredState>,
+    slots: Vec<SlotState>,
+    /// For each kind of state, the number of slots that are in it.
+    counts: [usize; SlotState::ALL.len()],
+    slots_digest: u64,
 }
 
-/// Slots that a map assigned to this cluster, on their way from one previous owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Handoff {
-    /// The epoch of the map that assigned them to this cluster.
-    assigned_at: Epoch,
-    /// The earliest epoch in which this cluster may have lost the slots again; `None` while it is
-    /// importing them.
-    reassigned_at: Option<Epoch>,
-    /// The cluster that served them before; `None` if it is unknown, because this cluster missed
-    /// maps in between.
-    previous_owner: Option<RemoteCluster>,
-    /// The slots being imported, in ascending order; empty once they are assigned to another
-    /// cluster.
-    slots: Vec<Slot>,
-}
-
-/// A cluster other than this one: a member of the map, or a former member that used to own slots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemoteCluster {
-    /// Its stable name.
-    pub id: MemberId,
-    /// The URLs of its nodes, from the last map that listed it as a member.
-    pub urls: Vec<String>,
-}
-
-/// The state of a slot as it is stored: 4 bytes for each slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StoredState {
-    Serving,
-    Elsewhere,
-    /// Index into `handoffs`.
-    Importing(u16),
-}
-
-/// A cluster's report to the other clusters about its shard map. Both epochs only grow, so an old
-/// report is still safe to act on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MapProgress {
-    /// The epoch of the map in force in the reporting cluster.
-    pub epoch: Epoch,
-    /// All slots that the cluster lost up to this epoch are released: neither the cluster nor any
-    /// earlier owner serves them any more.
-    pub released_up_to: Epoch,
+/// What a cluster remembers about moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MoveRecords {
+    /// The owner and the slot epoch of each slot that has moved from or to this cluster after the
+    /// map was made. The owner is a member of the map.
+    pub unpublished: BTreeMap<Slot, (MemberId, u32)>,
+    /// Slots in which this cluster may have outdated keys that it has to drop.
+    pub leftovers: BTreeSet<Slot>,
+    /// The number of the last import that was begun.
+    pub last_import: u64,
+    pub import: Option<Import>,
+    /// For each destination, the last export to that destination.
+    pub exports: BTreeMap<MemberId, Export>,
+    /// The epoch of the last map that has removed a destination from `exports`. A request from
+    /// before that map may belong to a move that has ended and is forgotten.
+    #[serde(default)]
+    pub exports_known_since: Epoch,
 }
 
 /// The state of a slot in one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SlotState<'a> {
+pub enum SlotState {
     /// This cluster serves the slot.
     Serving,
-    /// The map assigns the slot to this other cluster.
-    Elsewhere(&'a Member),
-    /// The map assigns the slot to this cluster, but the previous owner may still serve it. `None`:
-    /// the previous owner is not known.
-    Importing(Option<&'a RemoteCluster>),
+    /// This cluster serves the slot, and notes which keys change, while another one copies them.
+    Exporting,
+    /// This cluster answers reads. Writes wait for the end of the move.
+    Frozen,
+    /// This cluster has given the slot away. It keeps the keys until the map shows the new owner.
+    Released,
+    /// This cluster is dropping the keys that it has in the slot.
+    Dropping,
+    /// Another cluster owns the slot.
+    Elsewhere,
+    /// This cluster is copying the keys from the owner.
+    Importing,
+    /// This cluster has all keys, and waits until the owner has released the slot.
+    Ready,
 }
 
-impl SlotState<'_> {
-    /// The name of the state in the API: `serving`, `elsewhere` or `importing`.
-    pub fn name(&self) -> &'static str {
+impl SlotState {
+    /// All states.
+    pub const ALL: [SlotState; 8] = {
+        use SlotState::*;
+        [Serving, Exporting, Frozen, Released, Dropping, Elsewhere, Importing, Ready]
+    };
+
+    /// The name of the state in the API.
+    pub fn name(self) -> &'static str {
         match self {
             SlotState::Serving => "serving",
-            SlotState::Elsewhere(_) => "elsewhere",
-            SlotState::Importing(_) => "importing",
+            SlotState::Exporting => "exporting",
+            SlotState::Frozen => "frozen",
+            SlotState::Released => "released",
+            SlotState::Dropping => "dropping",
+            SlotState::Elsewhere => "elsewhere",
+            SlotState::Importing => "importing",
+            SlotState::Ready => "ready",
         }
+    }
+
+    /// Whether the cluster answers reads. In all other states, any keys that it has are hidden.
+    #[inline]
+    pub fn is_served(self) -> bool {
+        matches!(self, SlotState::Serving | SlotState::Exporting | SlotState::Frozen)
     }
 }
 
@@ -130,8 +111,6 @@ impl SlotState<'_> {
 pub enum MapRefused {
     /// The map is invalid, or cannot replace the one in force.
     Invalid(ShardMapError),
-    /// The cluster is not a member of the map.
-    NotAMember(MemberId),
     /// The cluster name in the request differs from the name in the cluster's log.
     OtherName {
         /// The name in its log.
@@ -139,7 +118,7 @@ pub enum MapRefused {
         /// The name in the request.
         theirs: MemberId,
     },
-    /// The map would take slots from this cluster that still hold keys.
+    /// The cluster has no map yet, and holds keys in slots that belong to other clusters.
     HoldsKeys {
         /// The number of keys in those slots.
         keys: u64,
@@ -150,9 +129,6 @@ impl fmt::Display for MapRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             MapRefused::Invalid(error) => error.fmt(f),
-            MapRefused::NotAMember(id) => {
-                write!(f, "this cluster, {id}, is not a member of the shard map")
-            }
             MapRefused::OtherName { ours, theirs } => write!(
                 f,
                 "this cluster is called {ours} in its log, not {theirs}; start its nodes with \
@@ -162,8 +138,9 @@ impl fmt::Display for MapRefused {
                 let noun = if *keys == 1 { "key" } else { "keys" };
                 write!(
                     f,
-                    "this cluster still holds {keys} {noun} in slots that the new map assigns to \
-                     other clusters; keys cannot move yet, so delete them first"
+                    "this cluster holds {keys} {noun} in slots that the map assigns to other \
+                     clusters; only an empty cluster can join others, so delete them first, or let \
+                     empty clusters join this one with kv carp add"
                 )
             }
         }
@@ -174,9 +151,9 @@ impl std::error::Error for MapRefused {}
 
 impl Ownership {
     /// Returns the ownership of `cluster` after it installs `map` in place of `current`; `Ok(None)`
-    /// if `map` is already in force. Without a `current` map the cluster serves every slot.
-    /// `count_keys` receives one flag per slot and returns the number of keys in the flagged slots;
-    /// it is called at most once.
+    /// if `map` is already in force. Without a `current` map the cluster serves every slot. Only in
+    /// that case `count_keys` is called: it receives one flag per slot, and returns the number of
+    /// keys in the flagged slots.
     ///
     /// # Errors
     /// Why the map is refused.
@@ -186,59 +163,70 @@ impl Ownership {
         map: ShardMap,
         count_keys: impl FnOnce(&[bool]) -> u64,
     ) -> Result<Option<Ownership>, MapRefused> {
-        if let Some(current) = current {
-            if current.cluster != *cluster {
-                let (ours, theirs) = (current.cluster.clone(), cluster.clone());
-                return Err(MapRefused::OtherName { ours, theirs });
-            }
-            if !current.map.clone().replace(map.clone()).map_err(MapRefused::Invalid)? {
-                return Ok(None);
-            }
+        let Some(current) = current else {
+            let first = Ownership::new(cluster.clone(), map, MoveRecords::default());
+            let lost: Vec<bool> = first.slots.iter().map(|state| !state.is_served()).collect();
+            let keys = if lost.contains(&true) { count_keys(&lost) } else { 0 };
+            return if keys == 0 { Ok(Some(first)) } else { Err(MapRefused::HoldsKeys { keys }) };
+        };
+        if current.cluster != *cluster {
+            let (ours, theirs) = (current.cluster.clone(), cluster.clone());
+            return Err(MapRefused::OtherName { ours, theirs });
         }
-        if map.member(cluster).is_none() {
-            return Err(MapRefused::NotAMember(cluster.clone()));
-        }
-        let Transition { lost, handoffs } = Transition::new(current, cluster, &map);
-        if lost.contains(&true) {
-            let keys = count_keys(&lost);
-            if 0 < keys {
-                return Err(MapRefused::HoldsKeys { keys });
-            }
-        }
-        Ok(Some(Ownership::new(cluster.clone(), map, handoffs)))
+        let mut newer = ShardMap::clone(&current.map);
+        let is_newer = newer.replace(map).map_err(MapRefused::Invalid)?;
+        Ok(is_newer.then(|| current.with_map(newer)))
     }
 
-    /// Starts to serve the slots whose previous owner has released them, according to what the
-    /// other clusters reported. Returns whether anything has changed.
-    ///
-    /// Reports from clusters with a newer map than ours are ignored, because in that map the slot
-    /// may belong to the reporting cluster again. This cluster has to install the newer map first.
-    pub fn complete_handoffs(&mut self, reports: &BTreeMap<MemberId, MapProgress>) -> bool {
-        let before = self.handoffs.len();
-        let mut handoffs = std::mem::take(&mut self.handoffs);
-        handoffs.retain(|handoff| !self.is_released(handoff, reports));
-        self.handoffs = handoffs;
-        let changed = self.handoffs.len() < before;
-        if changed {
-            self.slots = slot_states(&self.cluster, &self.map, &self.handoffs);
-        }
-        changed
-    }
+    /// The ownership under a newer map.
+    fn with_map(&self, map: ShardMap) -> Ownership {
+        let mut next = Ownership { map: Arc::new(map), ..self.clone() };
+        let (me, map, is_member) = (&self.cluster, Arc::clone(&next.map), next.is_member());
+        let MoveRecords { unpublished, leftovers, .. } = &mut next.moves;
+        unpublished.retain(|slot, (owner, slot_epoch)| {
+            // A cluster that is not a member any more has nothing to add to the map.
+            let is_outdated = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
+            let is_gone = map.member(owner).is_none();
+            // The new owner serves the slot, or is lost for good. In both cases our keys are
+            // outdated.
+            if owner != me && (is_outdated || is_gone) {
+                leftovers.insert(*slot);
+            }
+            if !is_outdated && is_gone {
+                (*owner, *slot_epoch) = (me.clone(), slot_epoch.saturating_add(1));
+            }
+            !is_outdated
+        });
+        // A map takes away a slot that we serve only if this cluster was forgotten, or was restored
+        // from a backup that is older than the move of the slot.
+        let is_taken = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
+        let taken: Vec<Slot> = map.slots().all().filter(is_taken).collect();
+        next.moves.leftovers.extend(taken);
 
-    /// Whether [`Ownership::complete_handoffs`] would change anything.
-    pub fn can_complete_handoffs(&self, reports: &BTreeMap<MemberId, MapProgress>) -> bool {
-        self.handoffs.iter().any(|handoff| self.is_released(handoff, reports))
-    }
-
-    /// This cluster's progress report for the other clusters.
-    pub fn progress(&self) -> MapProgress {
-        let epoch = self.map.epoch();
-        let first_reassigned =
-            self.handoffs.iter().filter_map(|handoff| handoff.reassigned_at).min();
-        MapProgress {
-            epoch,
-            released_up_to: first_reassigned.map_or(epoch, |first| Epoch(first.0 - 1)),
+        let is_planned = |slots: &[Slot], from: &MemberId, to: &MemberId| {
+            let is = |member: Option<&Member>, id: &MemberId| member.is_some_and(|it| it.id == *id);
+            slots.iter().all(|slot| is(map.owner(*slot), from) && is(map.target(*slot), to))
+        };
+        if next.moves.exports.keys().any(|to| map.member(to).is_none()) {
+            next.moves.exports_known_since = map.epoch();
         }
+        next.moves.exports.retain(|to, _| map.member(to).is_some());
+        for (to, export) in &mut next.moves.exports {
+            if export.state.is_open() && !is_planned(&export.slots, me, to) {
+                export.end(ExportState::Cancelled(CancelReason::NotPlanned));
+            }
+        }
+        // Once an import is ready, the source may have released the slots. Then only the source can
+        // say how the move ends, unless it was forgotten.
+        let is_over = |import: &mut Import| match import.is_ready() {
+            true => !is_member || map.member(&import.id.from).is_none(),
+            false => !is_planned(&import.slots, &import.id.from, me),
+        };
+        if let Some(import) = next.moves.import.take_if(is_over) {
+            next.moves.leftovers.extend(import.slots);
+        }
+        next.derive_slots();
+        next
     }
 
     /// The name of this cluster.
@@ -251,72 +239,101 @@ impl Ownership {
         &self.map
     }
 
+    /// Whether this cluster is a member of the map.
+    pub fn is_member(&self) -> bool {
+        self.map.member(&self.cluster).is_some()
+    }
+
+    /// All members of the map except this cluster.
+    pub fn others(&self) -> impl Iterator<Item = &Member> {
+        self.map.members().iter().filter(|member| member.id != self.cluster)
+    }
+
+    /// Whether other clusters may own keys.
+    pub fn is_shared(&self) -> bool {
+        self.others().next().is_some()
+    }
+
     /// The state of a slot in this cluster. Asserts that the map has the slot.
     #[inline]
-    pub fn slot_state(&self, slot: Slot) -> SlotState<'_> {
-        match self.slots[usize::from(slot.0)] {
-            StoredState::Serving => SlotState::Serving,
-            StoredState::Elsewhere => {
-                SlotState::Elsewhere(self.map.owner(slot).expect("each slot has an owner"))
-            }
-            StoredState::Importing(index) => {
-                SlotState::Importing(self.handoffs[usize::from(index)].previous_owner.as_ref())
-            }
-        }
+    pub fn slot_state(&self, slot: Slot) -> SlotState {
+        self.slots[usize::from(slot.0)]
     }
 
-    /// Whether this cluster serves a key.
+    /// The state of a key's slot in this cluster.
+    #[inline]
+    pub fn state_of(&self, key: &[u8]) -> SlotState {
+        self.slot_state(self.map.slot(key))
+    }
+
+    /// Whether this cluster answers reads of a key.
     #[inline]
     pub fn serves(&self, key: &[u8]) -> bool {
-        self.slots[usize::from(self.map.slot(key).0)] == StoredState::Serving
+        self.state_of(key).is_served()
     }
 
-    /// The number of slots this cluster serves.
+    /// The number of slots in this state.
+    pub fn count(&self, state: SlotState) -> usize {
+        self.counts[state as usize]
+    }
+
+    /// The number of slots for which this cluster answers reads.
     pub fn slots_serving(&self) -> usize {
-        self.slots.iter().filter(|slot| **slot == StoredState::Serving).count()
+        SlotState::ALL.into_iter().filter(|it| it.is_served()).map(|it| self.count(it)).sum()
     }
 
-    /// The number of slots this cluster is importing.
-    pub fn slots_importing(&self) -> usize {
-        self.slots.iter().filter(|slot| matches!(slot, StoredState::Importing(_))).count()
+    /// Whether this cluster may have keys in slots that it does not serve.
+    pub fn may_hide_keys(&self) -> bool {
+        self.slots_serving() + self.count(SlotState::Elsewhere) < self.slots.len()
+    }
+
+    /// The wrapping sum of the hashes of the slots that this cluster serves. If the sums of several
+    /// clusters add up to [`Ownership::digest_of_all_slots`], they serve each slot exactly once.
+    pub fn slots_digest(&self) -> u64 {
+        self.slots_digest
+    }
+
+    /// The [`Ownership::slots_digest`] of a cluster that serves every slot.
+    pub fn digest_of_all_slots(&self) -> u64 {
+        self.map.slots().all().map(slot_hash).fold(0, u64::wrapping_add)
+    }
+
+    /// The owner of a slot and the slot epoch, as far as this cluster knows. Asserts that the map
+    /// has the slot.
+    pub fn owner(&self, slot: Slot) -> (&Member, u32) {
+        let known = match self.moves.unpublished.get(&slot) {
+            Some((owner, slot_epoch)) => self.map.member(owner).zip(Some(*slot_epoch)),
+            None => self.map.owner(slot).zip(self.map.slot_epoch(slot)),
+        };
+        known.expect("the slot exists, and its owner is a member")
     }
 
     /// The redirect for a client that asks this cluster for a key that another cluster owns; `None`
-    /// if the map assigns the key to this cluster.
+    /// if this cluster owns the key.
     pub fn redirect(&self, key: &[u8]) -> Option<Moved> {
-        let route = self.map.route(key);
-        (route.member.id != self.cluster).then(|| Moved {
-            slot: route.slot,
-            owner: route.member.id.clone(),
-            slot_epoch: route.slot_epoch,
-            epoch: route.epoch,
-            urls: route.member.urls.clone(),
+        let slot = self.map.slot(key);
+        let (owner, slot_epoch) = self.owner(slot);
+        (owner.id != self.cluster).then(|| Moved {
+            slot,
+            owner: owner.id.clone(),
+            slot_epoch,
+            epoch: self.map.epoch(),
+            urls: owner.urls.clone(),
         })
     }
 
-    /// Every cluster whose reports this one needs, with its URLs: the other members, and previous
-    /// owners that are not members any more.
-    pub fn others(&self) -> Vec<RemoteCluster> {
-        let members = self.map.members().iter().filter(|member| member.id != self.cluster);
-        let mut others: Vec<RemoteCluster> = members
-            .map(|member| RemoteCluster { id: member.id.clone(), urls: member.urls.clone() })
-            .collect();
-        for previous in self.handoffs.iter().filter_map(|handoff| handoff.previous_owner.as_ref()) {
-            if others.iter().all(|other| other.id != previous.id) {
-                others.push(previous.clone());
-            }
-        }
-        others
+    /// The slots that this cluster owns although its map does not show that yet, each with its slot
+    /// epoch. The coordinator passes them to [`ShardMap::publish`].
+    pub fn gained(&self) -> Vec<(Slot, u32)> {
+        let ours = self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
+        ours.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()
     }
 
-    /// As JSON, on one line: `cluster`, `map` (the map's JSON as a string), `handoffs`. Equal
+    /// As JSON, on one line: `cluster`, `map` (the map's JSON as a string), `moves`. Equal
     /// ownerships give equal texts.
     pub fn to_json(&self) -> String {
-        let text = OwnershipText {
-            cluster: self.cluster.as_str().to_owned(),
-            map: self.map.to_json(),
-            handoffs: self.handoffs.clone(),
-        };
+        let (cluster, moves) = (self.cluster.clone(), self.moves.clone());
+        let text = OwnershipText { cluster, map: self.map.to_json(), moves };
         serde_json::to_string(&text).expect("strings and numbers always become JSON")
     }
 
@@ -328,172 +345,77 @@ impl Ownership {
         if OWNERSHIP_BYTES_MAX < text.len() {
             return Err(format!("{} bytes, at most {OWNERSHIP_BYTES_MAX} are allowed", text.len()));
         }
-        let OwnershipText { cluster, map, handoffs } =
+        let OwnershipText { cluster, map, moves } =
             serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        let cluster = MemberId::new(cluster).ok_or("the name of this cluster is invalid")?;
         let map = ShardMap::from_json(map.as_bytes()).map_err(|error| error.to_string())?;
-        if map.member(&cluster).is_none() {
-            return Err(MapRefused::NotAMember(cluster).to_string());
+        let imported = moves.import.iter().flat_map(|import| &import.slots);
+        let received = moves.import.iter().flat_map(|it| it.received.iter().flatten());
+        let exported = moves.exports.values().flat_map(|export| &export.slots);
+        let slots = imported.chain(received.map(|(slot, _)| slot)).chain(exported);
+        let slots = slots.chain(&moves.leftovers).chain(moves.unpublished.keys());
+        if let Some(slot) = slots.max().filter(|slot| !map.slots().contains(**slot)) {
+            return Err(format!("there is no slot {slot}"));
         }
-        let mut seen = vec![false; map.slots().count()];
-        for (index, handoff) in handoffs.iter().enumerate() {
-            let is_past = |epoch: Epoch| 0 < epoch.0 && epoch <= map.epoch();
-            let epochs_are_valid =
-                is_past(handoff.assigned_at) && handoff.reassigned_at.is_none_or(is_past);
-            let is_import = handoff.reassigned_at.is_none();
-            let index_fits = !is_import || index <= usize::from(u16::MAX);
-            if !epochs_are_valid || !index_fits || handoff.slots.is_empty() == is_import {
-                return Err(format!(
-                    "the handoff of {} slots at epoch {} is invalid",
-                    handoff.slots.len(),
-                    handoff.assigned_at
-                ));
-            }
-            for slot in &handoff.slots {
-                let owner = map.owner(*slot).ok_or(format!("there is no slot {slot}"))?;
-                let mut is_repeated = || std::mem::replace(&mut seen[usize::from(slot.0)], true);
-                if owner.id != cluster || is_repeated() {
-                    return Err(format!(
-                        "slot {slot} cannot be imported: another cluster owns it, or it is listed twice"
-                    ));
-                }
-            }
+        let owners = moves.unpublished.values().map(|(owner, _)| owner);
+        let importing = moves.import.iter().flat_map(|import| [&import.id.from, &cluster]);
+        let members = owners.chain(importing).chain(moves.exports.keys());
+        if let Some(id) = members.filter(|id| map.member(id).is_none()).min() {
+            return Err(format!("{id} takes part in a move, but is not a member"));
         }
-        Ok(Ownership::new(cluster, map, handoffs))
+        Ok(Ownership::new(cluster, map, moves))
     }
 
-    fn new(cluster: MemberId, map: ShardMap, handoffs: Vec<Handoff>) -> Ownership {
-        let slots = slot_states(&cluster, &map, &handoffs);
-        Ownership { cluster, map, handoffs, slots }
+    fn new(cluster: MemberId, map: ShardMap, moves: MoveRecords) -> Ownership {
+        let (map, slots, counts) = (Arc::new(map), Vec::new(), Default::default());
+        let mut ownership = Ownership { cluster, map, moves, slots, counts, slots_digest: 0 };
+        ownership.derive_slots();
+        ownership
     }
 
-    /// Whether no other cluster serves the slots of this handoff any more.
-    fn is_released(&self, handoff: &Handoff, reports: &BTreeMap<MemberId, MapProgress>) -> bool {
-        let report =
-            |id: &MemberId| reports.get(id).filter(|report| report.epoch <= self.map.epoch());
-        match &handoff.previous_owner {
-            Some(previous) => report(&previous.id)
-                .is_some_and(|report| handoff.assigned_at <= report.released_up_to),
-            // Any member may have served the slots. Once every other member has a map that assigns
-            // the slots to us, no other member serves them.
-            None => {
-                let mut others =
-                    self.map.members().iter().filter(|member| member.id != self.cluster);
-                others.all(|member| {
-                    report(&member.id).is_some_and(|report| handoff.assigned_at <= report.epoch)
-                })
+    fn owns(&self, slot: Slot) -> bool {
+        self.owner(slot).0.id == self.cluster
+    }
+
+    /// Computes the state of each slot. Must be called after each change of `map` or `moves`.
+    pub(crate) fn derive_slots(&mut self) {
+        let me = self.map.members().iter().position(|member| member.id == self.cluster);
+        let by_map = |owner: &u16| match Some(usize::from(*owner)) == me {
+            true => SlotState::Serving,
+            false => SlotState::Elsewhere,
+        };
+        let mut slots: Vec<SlotState> = self.map.slot_owners.iter().map(by_map).collect();
+        let mut set = |slot: &Slot, state| slots[usize::from(slot.0)] = state;
+        for (slot, (owner, _)) in &self.moves.unpublished {
+            set(
+                slot,
+                if *owner == self.cluster { SlotState::Serving } else { SlotState::Released },
+            );
+        }
+        for Export { slots, state, .. } in self.moves.exports.values() {
+            let is_frozen = *state == ExportState::Frozen;
+            let state = if is_frozen { SlotState::Frozen } else { SlotState::Exporting };
+            slots.iter().for_each(|slot| set(slot, state));
+        }
+        if let Some(import) = &self.moves.import {
+            import.slots.iter().for_each(|slot| set(slot, SlotState::Importing));
+            import.received.iter().flatten().for_each(|(slot, _)| set(slot, SlotState::Ready));
+        }
+        self.moves.leftovers.iter().for_each(|slot| set(slot, SlotState::Dropping));
+
+        (self.counts, self.slots_digest) = Default::default();
+        for (slot, state) in self.map.slots().all().zip(&slots) {
+            self.counts[*state as usize] += 1;
+            if state.is_served() {
+                self.slots_digest = self.slots_digest.wrapping_add(slot_hash(slot));
             }
         }
+        self.slots = slots;
     }
-}
-
-fn slot_states(cluster: &MemberId, map: &ShardMap, handoffs: &[Handoff]) -> Vec<StoredState> {
-    let by_map = |slot| match map.owner(slot) {
-        Some(owner) if owner.id == *cluster => StoredState::Serving,
-        _ => StoredState::Elsewhere,
-    };
-    let mut states: Vec<StoredState> = map.slots().all().map(by_map).collect();
-    let importing = handoffs.iter().enumerate().filter(|(_, it)| it.reassigned_at.is_none());
-    for (index, handoff) in importing {
-        // The index fits: `Transition` puts new handoffs first, at most one per slot, and the old
-        // handoffs after them import nothing. For parsed input, `from_json` checks the index.
-        let index = u16::try_from(index).expect("every import is among the first 2^16 handoffs");
-        for slot in &handoff.slots {
-            states[usize::from(slot.0)] = StoredState::Importing(index);
-        }
-    }
-    states
 }
 
 #[derive(Serialize, Deserialize)]
 struct OwnershipText {
-    cluster: String,
+    cluster: MemberId,
     map: String,
-    handoffs: Vec<Handoff>,
-}
-
-/// The effect of installing a newer map on one cluster.
-struct Transition {
-    /// For each slot, whether the cluster would lose the keys in it.
-    lost: Vec<bool>,
-    handoffs: Vec<Handoff>,
-}
-
-/// Slots with the same `assigned_at`, `reassigned_at` and previous owner share a [`Handoff`].
-type HandoffKey = (Epoch, Option<Epoch>, Option<MemberId>);
-
-impl Transition {
-    fn new(current: Option<&Ownership>, cluster: &MemberId, map: &ShardMap) -> Transition {
-        type Previous<'a> = Option<(&'a MemberId, &'a [String])>;
-        let mut lost = vec![false; map.slots().count()];
-        let mut handoffs: BTreeMap<HandoffKey, Handoff> = BTreeMap::new();
-        let mut add_incoming =
-            |assigned_at, reassigned_at: Option<Epoch>, from: Previous<'_>, slot| {
-                let key = (assigned_at, reassigned_at, from.map(|(id, _)| id.clone()));
-                let handoff = handoffs.entry(key).or_insert_with(|| Handoff {
-                    assigned_at,
-                    reassigned_at,
-                    previous_owner: from
-                        .map(|(id, urls)| RemoteCluster { id: id.clone(), urls: urls.to_vec() }),
-                    slots: Vec::new(),
-                });
-                if reassigned_at.is_none() {
-                    handoff.slots.push(slot);
-                }
-            };
-        let epoch = map.epoch();
-        // We may have missed some maps, so a slot that now belongs to another cluster may have been
-        // reassigned as early as the epoch after our current one.
-        let earliest_reassignment = Epoch(current.map_or(0, |current| current.map.epoch().0) + 1);
-        for slot in map.slots().all() {
-            let at = usize::from(slot.0);
-            let is_ours = map.owner(slot).is_some_and(|owner| owner.id == *cluster);
-            let slot_epoch = map.slot_epoch(slot).unwrap_or(0);
-            let old_slot_epoch = current.and_then(|it| it.map.slot_epoch(slot)).unwrap_or(0);
-            // If the owner changed more than once, any cluster may have owned the slot in between,
-            // even this one. Without a current map, `changed_once` means that the slot has its
-            // first owner.
-            let changed_once = slot_epoch == old_slot_epoch.saturating_add(1);
-            let state = current.map_or(StoredState::Elsewhere, |current| current.slots[at]);
-            lost[at] = match current {
-                // Without a map a cluster serves every slot and may hold keys in any of them. It
-                // keeps a slot only if it is the slot's first owner: any other slot must be
-                // imported.
-                None => !(is_ours && changed_once),
-                // Even if we missed maps, nobody else can have served a slot that we did not
-                // release.
-                Some(_) => state == StoredState::Serving && !is_ours,
-            };
-            let reassigned_at = (!is_ours).then_some(earliest_reassignment);
-            match (state, current) {
-                // Either we keep the slot, or we release it at once: `install` refuses the map if
-                // the slot holds keys.
-                (StoredState::Serving, _) => {}
-                // We are the first owner of the slot: there is nobody to wait for.
-                (_, None) if is_ours && changed_once => {}
-                // Still importing from the same owner, or taken away before we served it.
-                (StoredState::Importing(index), Some(current))
-                    if changed_once || slot_epoch == old_slot_epoch =>
-                {
-                    let old = &current.handoffs[usize::from(index)];
-                    let from = old.previous_owner.as_ref().map(|it| (&it.id, &it.urls[..]));
-                    add_incoming(old.assigned_at, reassigned_at, from, slot);
-                }
-                // Assigned to us by its owner in the current map.
-                (StoredState::Elsewhere, Some(current)) if is_ours && changed_once => {
-                    let owner = current.map.owner(slot);
-                    add_incoming(epoch, None, owner.map(|it| (&it.id, &it.urls[..])), slot);
-                }
-                // The slot is not ours, and cannot have been ours in a map that we missed.
-                (StoredState::Elsewhere, _)
-                    if !is_ours && slot_epoch <= old_slot_epoch.saturating_add(1) => {}
-                // We missed maps: the previous owner can be anyone.
-                (_, _) => add_incoming(epoch, reassigned_at, None, slot),
-            }
-        }
-        let mut handoffs: Vec<Handoff> = handoffs.into_values().collect();
-        let old = current.into_iter().flat_map(|current| &current.handoffs);
-        handoffs.extend(old.filter(|handoff| handoff.reassigned_at.is_some()).cloned());
-        Transition { lost, handoffs }
-    }
+    moves: MoveRecords,
 }

@@ -41,11 +41,11 @@ pub enum PlanError {
     AlreadyMember(MemberId),
     /// No active member would be left to own the slots.
     NoActiveMember,
-    /// The member still owns slots. It has to be drained first.
+    /// The member still owns slots, or slots are planned to move to it. It has to be drained first.
     StillOwns {
         /// The member.
         id: MemberId,
-        /// The number of slots it owns.
+        /// The number of those slots.
         slots: usize,
     },
     /// A member is invalid.
@@ -75,12 +75,13 @@ impl fmt::Display for PlanError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             PlanError::UnknownMember(id) => write!(f, "there is no member {id}"),
-            PlanError::AlreadyMember(id) => write!(f, "{id} is already a member"),
+            PlanError::AlreadyMember(id) => write!(f, "cluster {id} is already a member"),
             PlanError::NoActiveMember => {
                 write!(f, "no active member would be left to own the slots; add one first")
             }
             PlanError::StillOwns { id, slots } => {
-                write!(f, "{id} still owns {slots} slots; drain it first")
+                let advice = "drain it first, and wait for the moves";
+                write!(f, "cluster {id} still owns {slots} slots; {advice}")
             }
             PlanError::InvalidMember(error) => error.fmt(f),
             PlanError::TooManyMembers => {
@@ -116,7 +117,7 @@ pub struct Move {
     pub slots: Vec<Slot>,
 }
 
-/// A planned change, to be passed to [`ShardMap::apply_plan`](crate::ShardMap::apply_plan).
+/// A planned change, to be passed to [`ShardMap::start_plan`] or [`ShardMap::apply_plan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The name of the map that the plan was made for.
@@ -125,6 +126,8 @@ pub struct Plan {
     pub(crate) base_epoch: Epoch,
     /// The members after the change.
     pub(crate) members: Vec<Member>,
+    /// For each slot the index of its owner in `members` before the change.
+    pub(crate) owners_before: Vec<u16>,
     /// For each slot the index of its owner in `members` after the change.
     pub(crate) slot_owners: Vec<u16>,
     pub(crate) moves: Vec<Move>,
@@ -163,11 +166,15 @@ pub struct MemberComparison {
 }
 
 /// Compares the members of two maps: first those of `after`, then those that are only in `before`.
+/// The slots of `after` are counted as they will be once its planned moves have ended.
 pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<MemberComparison> {
-    let counts = |map: &ShardMap| -> BTreeMap<MemberId, usize> {
-        map.members().iter().map(|member| member.id.clone()).zip(map.slot_counts()).collect()
+    let counts = |map: &ShardMap, indexes: &[u16]| -> BTreeMap<MemberId, usize> {
+        let mut counts = vec![0; map.members().len()];
+        indexes.iter().for_each(|at| counts[usize::from(*at)] += 1);
+        map.members().iter().map(|member| member.id.clone()).zip(counts).collect()
     };
-    let (counts_before, counts_after) = (before.map(counts).unwrap_or_default(), counts(after));
+    let counts_before = before.map(|map| counts(map, &map.slot_owners)).unwrap_or_default();
+    let counts_after = counts(after, &after.slot_targets);
     let removed = before.into_iter().flat_map(ShardMap::members);
     let removed = removed.filter(|member| after.member(&member.id).is_none());
     let members = after.members().iter().map(|member| (member, member.state.name()));

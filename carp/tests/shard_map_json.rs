@@ -252,17 +252,14 @@ fn a_list_of_members_gives_the_map_with_the_fewest_moves() {
     let first = small();
     let mut planned = first.clone();
     let member = Member::new(id("three"), vec![]);
-    planned.apply_plan(&planned.plan(Change::Add(member)).unwrap()).unwrap();
+    planned.start_plan(&planned.plan(Change::Add(member)).unwrap()).unwrap();
     let edited = edit(&first, 2, &["one", "two", "three"]).unwrap();
     assert_eq!(edited, planned);
     let mut copy = first.clone();
     assert_eq!(copy.replace(edited.clone()), Ok(true));
 
     assert_eq!(edit(&edited, 2, &["one", "two", "three"]), Ok(edited.clone()), "nothing changes");
-    // A member that is left out gives up all its slots; the others keep theirs.
-    let without = edit(&edited, 5, &["three", "two"]).unwrap();
-    assert_eq!((without.epoch(), without.slot_counts().iter().sum::<usize>()), (Epoch(5), 4));
-    assert!(edited.diff(&without).iter().all(|change| *change.from == id("one")));
+    assert_eq!(edit(&edited, 5, &["three", "two"]), Err(ShardMapError::OwnerMissing(id("one"))));
     let error = edit(&edited, 1, &["one"]).unwrap_err();
     assert_eq!(error, ShardMapError::OlderEpoch { ours: Epoch(2), theirs: Epoch(1) });
     let other = br#"{"carp":2,"name":"vk","members":[{"id":"one"}]}"#;

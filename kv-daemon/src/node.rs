@@ -3,6 +3,7 @@
 //! this file carries out the steps that they return.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -109,7 +110,7 @@ pub struct RequestOrigin {
     /// How many times other nodes have forwarded the request.
     pub hops: u8,
     /// The epoch of the client's own shard map, if it keeps one.
-    pub epoch: Option<u64>,
+    pub epoch: Option<NonZeroU64>,
 }
 
 /// The parts of a node that exist once its Raft node has started.
@@ -336,7 +337,7 @@ impl KvNode {
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
         let mut call = Call::new(request, serving.handle.time_of(deadline), origin.hops, limits)
-            .with_client_epoch(origin.epoch);
+            .with_client_epoch(origin.epoch.map(NonZeroU64::get));
         let mut input = Input::Begin;
         // The clock is read once per step, because reading it more often would cost more than the
         // steps themselves.
@@ -352,10 +353,14 @@ impl KvNode {
                     if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
                         self.sharding.misdirected.fetch_add(1, Ordering::Relaxed);
                     }
+                    self.count_held(&call);
                     return result;
                 }
                 Step::Read => match call.read(now, &serving.store) {
-                    Some(result) => return result,
+                    Some(result) => {
+                        self.count_held(&call);
+                        return result;
+                    }
                     None => Input::WrongCluster,
                 },
                 Step::Propose(_) if self.has_no_room(serving, call.request()) => Input::NoRoom,
@@ -394,6 +399,14 @@ impl KvNode {
             if matches!(input, Input::Proposed(_)) {
                 self.commit_durations.observe(now.since(started));
             }
+        }
+    }
+
+    /// Counts the call if it has waited for a move.
+    #[inline]
+    fn count_held(&self, call: &Call) {
+        if call.has_waited_for_move() {
+            self.sharding.held.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Periodic maintenance. The leader proposes maintenance commands, such as ending expired leases
 //! and compacting history; `kv_service::upkeep` decides which commands are due. Every node measures
 //! how full the store is, drops abandoned checkpoints (copies of the store kept for
-//! `kv check consistency`), and ends its watches when the shard map has changed.
+//! `kv check consistency`), and ends its watches when clusters were added or removed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,12 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
     let Some(serving) = node.serving() else { return };
-    let (mut checkpoint, mut map_epoch) = (None, serving.store.map_epoch());
+    let clusters_now = || {
+        let ownership = serving.store.ownership();
+        let members = ownership.iter().flat_map(|ownership| ownership.shard_map().members());
+        Vec::from_iter(members.map(|member| member.id.clone()))
+    };
+    let (mut checkpoint, mut clusters) = (None, clusters_now());
     // The last term in which this node led, and the commit index when it began to lead.
     let (mut leader_term, mut committed_before) = (Term(0), Index(0));
     let mut has_more = false;
@@ -31,9 +36,9 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             tokio::time::sleep(INTERVAL).await;
         }
         has_more = false;
-        // A new shard map may move watched keys to another cluster, so all watches must end.
-        if map_epoch != serving.store.map_epoch() {
-            map_epoch = serving.store.map_epoch();
+        // A client that watches a range of keys has to open a watch in each cluster.
+        if clusters != clusters_now() {
+            clusters = clusters_now();
             node.watches.end_all();
         }
         let status = serving.handle.status();

@@ -37,6 +37,9 @@ struct Args {
     /// The first of these seeds. By default, it is derived from the current time.
     #[arg(long)]
     from: Option<u64>,
+    /// Skips those of the seeds whose plans have only one cluster, so that slots move in all runs.
+    #[arg(long, conflicts_with = "one run")]
+    several_clusters: bool,
     /// Begins no new seeds after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
@@ -208,6 +211,10 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                     }
                     let seed = first.wrapping_add(number);
                     let plan = generate(seed);
+                    if args.several_clusters && plan.clusters == 1 {
+                        bar.inc(1);
+                        continue;
+                    }
                     let before = thread_cpu();
                     let run = if args.trace { run::run_with_notes::<Kv> } else { run::run::<Kv> };
                     let summary = run(plan.clone());

@@ -29,8 +29,7 @@ macro_rules! described_enum {
 pub(crate) use described_enum;
 
 described_enum! {
-    /// A rule. "I" stands for invariant. I18 is reserved for moving keys between clusters, which
-    /// does not exist yet.
+    /// A rule. "I" stands for invariant.
     pub enum Rule;
 
     /// at most one leader in a term
@@ -73,6 +72,9 @@ described_enum! {
     /// to an earlier election or process are ignored; late messages of a leader do not count as
     /// contact; a message of another cluster is not processed
     I17,
+    /// a slot has one owner, and moves only by the steps of the protocol, with all its data and
+    /// within the speed limit; other slots are not affected; after the faults every move ends
+    I18,
     /// queues, data in flight, the log in memory and files have bounded size; a snapshot that is
     /// due begins soon
     I19,

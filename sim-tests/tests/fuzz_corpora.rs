@@ -14,7 +14,7 @@ use std::panic::catch_unwind;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use carp::{Member, MemberId, Moved, Ownership, ShardMap, Slot, SlotBits};
+use carp::{Epoch, Member, MemberId, Moved, Ownership, ShardMap, Slot, SlotBits};
 use kv_proto::TxnRequest;
 use kv_proto::encoding::Encoding;
 use kv_service::backup::{BackupEncoder, BackupInfo};
@@ -23,14 +23,15 @@ use kv_service::request::{
     Answer, Condition, Failure, LeaseAction, ListQuery, Outcome, ReadLevel, Reason, Request,
     RevisionMatch,
 };
+use kv_service::sharding::ShardRequest;
 use kv_service::store::command::{Command, Reply};
-use kv_service::store::ownership::ShardCommand;
+use kv_service::store::moves::{Cursor, ExportStep, MoveCommand};
+use kv_service::store::ownership::SetMap;
 use kv_service::store::{LeaseCommand, LogCommand};
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL};
 use raft_core::codec::encode_frame;
 use raft_core::membership::{Member as Node, Membership};
 use raft_core::message::{Body, Message};
-use raft_core::state_machine::StateMachine;
 use raft_core::storage::format::{
     PAGE, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
 };
@@ -43,8 +44,9 @@ use raft_core::types::{
 };
 use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 
-use targets::files::OWNER;
+use targets::files::{OWNER, restore, snapshot_bytes};
 use targets::messages::sample_store;
+use targets::moves::{SAMPLE_MOVE, SampleMove};
 
 /// A target, the name of a file in its corpus, and the contents.
 type Seed = (&'static str, &'static str, Vec<u8>);
@@ -55,7 +57,7 @@ type Seed = (&'static str, &'static str, Vec<u8>);
 #[test]
 fn the_corpora_show_no_bug() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpora");
-    let seeds: Vec<Seed> = [messages(), commands(), files(), texts(), etcd()].concat();
+    let seeds: Vec<Seed> = [messages(), commands(), moves(), files(), texts(), etcd()].concat();
     for (target, name, expected) in &seeds {
         let path = corpora.join(target).join(name);
         if env::var_os("UPDATE").is_some() {
@@ -185,18 +187,51 @@ fn commands() -> Vec<Seed> {
     let with_retry_key = Command::encode_request(&delete).unwrap();
     let end = LeaseCommand::End { term: Term(0), numbers: vec![1] };
     let text = Bytes::from(shard_map().to_json());
-    let set_map = ShardCommand::SetMap { cluster: cluster("one"), text };
-    let handoffs = ShardCommand::CompleteHandoffs {
-        reports: [(cluster("two"), ownership().progress())].into(),
-    };
+    let set_map = SetMap { cluster: cluster("one"), text };
     vec![
         ("commands", "transaction", transaction().encode().to_vec()),
         ("commands", "once", with_retry_key.to_vec()),
         ("commands", "end-leases", end.encode().to_vec()),
         ("commands", "set-map", set_map.encode().to_vec()),
-        ("commands", "handoffs", handoffs.encode().to_vec()),
         ("commands", "compact", vec![4, 3]),
         ("commands", "checkpoint", LogCommand::encode_checkpoint().to_vec()),
+    ]
+}
+
+/// The messages, commands and states of a move of slots.
+fn moves() -> Vec<Seed> {
+    let SampleMove { id, sources: [exporting, frozen, released], pieces, ready } = &*SAMPLE_MOVE;
+    let [(_, keys), (copying, changes), (_, last)] = pieces;
+    let view = |snapshot: &Bytes| restore([snapshot.clone()]).unwrap().view();
+    let ownership = |snapshot| view(snapshot).ownership().unwrap().to_json().into_bytes();
+    let request =
+        |request: &ShardRequest| encode_request(&request.clone().into()).to_bytes().into();
+    let result = |request: &ShardRequest, snapshot| {
+        let answer = Answer::Shard(request.read(&view(snapshot)).unwrap());
+        encode_result(&Ok(answer)).to_bytes().into()
+    };
+    let begin = ExportStep::Begin { slots: vec![Slot(1), Slot(2)], epoch: Epoch(3) };
+    let export = ShardRequest::Export(id.clone(), begin.clone());
+    let piece = ShardRequest::Piece { id: id.clone(), from: Cursor::default(), bytes_max: 50 };
+    let report = ShardRequest::Report { known: Epoch(0) };
+    vec![
+        ("pieces", "keys", keys.to_vec()),
+        ("pieces", "changes", changes.to_vec()),
+        ("pieces", "last", last.to_vec()),
+        ("commands", "export", MoveCommand::Export(id.clone(), begin).encode().into()),
+        ("commands", "stage", MoveCommand::Stage(id.clone(), last.clone()).encode().into()),
+        ("commands", "activate", MoveCommand::Activate(id.clone(), 9).encode().into()),
+        ("requests", "export", request(&export)),
+        ("requests", "piece", request(&piece)),
+        ("results", "piece", result(&piece, exporting)),
+        ("results", "report", result(&report, ready)),
+        ("store", "exporting", exporting.to_vec()),
+        ("store", "released", released.to_vec()),
+        ("store", "importing", copying.to_vec()),
+        ("store", "ready", ready.to_vec()),
+        ("ownership", "frozen", ownership(frozen)),
+        ("ownership", "released", ownership(released)),
+        ("ownership", "ready", ownership(ready)),
     ]
 }
 
@@ -215,8 +250,7 @@ fn files() -> Vec<Seed> {
     let snapshot_file = [&file[..header_end], &file[PAGE..]].concat();
 
     let store = sample_store();
-    let mut source = store.snapshot();
-    let contents = std::iter::from_fn(|| source.next_piece()).collect::<Vec<_>>().concat();
+    let contents = snapshot_bytes(&store).to_vec();
     let info = BackupInfo::new(&store.view(), "cluster".into(), 7, at(9, 2));
     let mut encoder = BackupEncoder::new(&store.view(), info);
     let backup = std::iter::from_fn(|| encoder.next_piece()).collect::<Vec<_>>().concat();

@@ -161,7 +161,7 @@ fn search_and_brute_force_agree_on_transactions_over_two_keys() {
     let rounds = 20_000 * times();
     for round in 0..rounds {
         let calls = random_transactions(&mut rng);
-        let model = StoreModel { key_count: 2 };
+        let model = StoreModel { key_count: 2, keys_move: false };
         let is_found = search(&model, &calls, u64::MAX).verdict == Verdict::Linearizable;
         let is_linearizable = brute_force::is_linearizable(&model, &calls);
         assert_eq!(is_found, is_linearizable, "round {round}: {calls:#?}");

@@ -59,6 +59,9 @@ const LAYERS: [Layers; 3] = [
             ("watches", 4),
             ("upkeep", 5),
             ("cluster::addresses", 5),
+            ("sharding::change", 5),
+            ("sharding::clusters", 5),
+            ("sharding::import", 5),
             ("sharding::map_sync", 5),
             ("sharding::scatter", 5),
             ("observe", 5),
@@ -263,7 +266,6 @@ fn only_codecs_use_bincode() {
     for part in ["raft-core/src", "kv-daemon/src", "kv-daemon/service/src"] {
         for file in rust_files(&root().join(part)) {
             let codec = file.ends_with("codec.rs")
-                || file.ends_with("store/snapshot.rs")
                 || file.parent().is_some_and(|dir| dir.ends_with("codec"));
             assert!(codec || !names_of(&file).contains("bincode::"), "{}: bincode", file.display());
         }

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use sim_tests::kv::Kv;
+use sim_tests::observers::marks::Mark;
 use sim_tests::plan::{Plan, generate};
 use sim_tests::run;
 
@@ -49,9 +50,40 @@ fn plans_that_once_failed_pass() {
     }
 }
 
+/// Each of the three leaders crashes at each step of a move, while clients write.
+#[test]
+fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
+    let steps = "begun exporting copying frozen ready released activated dropping";
+    let crash = r#"{"crash":{"down":"500ms","after_disk_ops":0,"loss":"some"}}"#;
+    for step in steps.split(' ') {
+        for role in ["source", "destination", "coordinator"] {
+            let text = format!(
+                r#"{{"clusters":4,"fault_phase":"15s"}}
+                {{"moves":{{"slot_bits":4,"has_outsider":true,"piece_bytes":64}}}}
+                {{"at":"3s","fault":"during-move","step":"{step}","role":"{role}","lasts":"4s",
+                "effect":{crash}}}
+                {{"at":"4s","fault":"shard-map","change":{{"add":"cluster4"}}}}
+                {{"at":"9s","fault":"shard-map","change":{{"drain":"cluster4"}}}}
+                {{"at":"10s","fault":"shard-map","change":{{"remove":"cluster4"}}}}"#
+            );
+            let mut plan: Plan = text.replace(",\n", ",").parse().unwrap();
+            plan.ops = generate(1).ops;
+            plan.ops.retain(|op| op.at < plan.fault_phase && op.what.via.is_none());
+            let summary = run::run::<Kv>(plan);
+            assert_eq!(summary.failure, None, "{role} at {step}");
+            let marks =
+                [Mark::FaultDuringMove, Mark::SlotsMoved, Mark::ClusterRemoved, Mark::MovesEnded];
+            for mark in marks {
+                assert!(summary.marks.has(mark), "{role} at {step}: never: {}", mark.what());
+            }
+        }
+    }
+}
+
 #[test]
 fn a_seed_gives_the_same_summary_twice() {
-    for seed in 0..4 {
+    let with_moves = (0..).find(|seed| 1 < generate(*seed).clusters);
+    for seed in (0..4).chain(with_moves) {
         let first = run::run::<Kv>(generate(seed));
         let second = run::run::<Kv>(generate(seed));
         assert_eq!(first, second, "seed {seed}");

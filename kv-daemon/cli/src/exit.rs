@@ -22,6 +22,8 @@ pub const UNKNOWN: u8 = 6;
 pub const DENIED: u8 = 7;
 /// Servers answered, but a node or cluster is unhealthy, or an operation has not finished.
 pub const UNHEALTHY: u8 = 8;
+/// The user has pressed Ctrl-C. Shells report this code for a process that SIGINT has ended.
+pub const INTERRUPTED: u8 = 130;
 
 /// An error that ends the program.
 #[derive(Debug)]

@@ -36,7 +36,7 @@ mod serve;
 mod session;
 mod shard_map;
 mod shell;
-mod svg;
+pub mod svg;
 mod token;
 mod transaction;
 mod transfer;

@@ -16,18 +16,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::{Client, Error, ListOptions, Precondition, PutOptions, WatchOptions};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{EventId, Expiry};
+use kv_service::request::{EventId, Expiry, OperationResult};
+use kv_service::store::command::{self, Operation};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::args::LockArgs;
-use crate::exit::{CONDITION, CliError, UNKNOWN};
+use crate::exit::{CONDITION, CliError, INTERRUPTED, UNKNOWN};
 use crate::session::Session;
-
-/// The exit code that shells report for a process ended by SIGINT.
-const INTERRUPTED: u8 = 130;
 
 /// This process's place in the queue for a lock.
 struct Place {
@@ -152,7 +150,15 @@ impl Place {
     /// Waits until no older key is left.
     async fn wait(&self) -> Result<(), CliError> {
         while let Some(before) = self.key_before().await? {
-            let from = Some(EventId { revision: self.revision, number: 0 });
+            // The watch begins at the present revision of the key's owner, because the history
+            // before a move of the key stays with the previous owner.
+            let then = vec![Operation::Get(before.clone())];
+            let read = command::Command { then, ..Default::default() };
+            let now = self.client.transaction(&read).await?;
+            if !matches!(now.operations[..], [OperationResult::Got(Some(_))]) {
+                continue;
+            }
+            let from = Some(EventId { revision: now.revision + 1, number: 0 });
             let range = KeyRange::of_key(&before);
             let options = WatchOptions { range, from, with_previous: false };
             let mut watcher = self.client.watch(options).await;

@@ -85,9 +85,14 @@ impl Session {
     /// Shows progress on stderr, in a line that the next call replaces. An empty text clears the
     /// line. Prints nothing if stderr is not a terminal.
     pub fn show_progress(&self, line: &str) {
-        if !self.quiet && io::stderr().is_terminal() {
+        if self.shows_progress() {
             let _ = write!(io::stderr(), "\r\x1b[K{line}");
         }
+    }
+
+    /// Whether [`Session::show_progress`] prints anything.
+    pub fn shows_progress(&self) -> bool {
+        !self.quiet && io::stderr().is_terminal()
     }
 
     /// Prints a message for people to stderr, unless `--quiet` is set.

@@ -3,6 +3,12 @@
 
 use std::fmt::{Display, Write as _};
 
+/// The width of all charts.
+pub const WIDTH: f64 = 860.0;
+
+/// The number of colors for members: the classes `owner-0` to `owner-7`.
+pub const COLORS: usize = 8;
+
 /// A chart under construction. Lengths are in pixels, from the upper left corner.
 pub struct Svg {
     width: f64,
@@ -14,14 +20,17 @@ pub struct Svg {
 /// How a text is aligned relative to its position.
 #[derive(Clone, Copy)]
 pub enum Anchor {
+    /// The text begins at the position.
     Start,
+    /// The text is centered on the position.
     Middle,
+    /// The text ends at the position.
     End,
 }
 
 /// The CSS classes: `a`, `b`, `c` for data series; `axis`, `grid`, `ideal` for lines; `soft`,
-/// `strong` for texts; `owner-0` to `owner-7` for areas. The main series are orange and blue,
-/// because color-blind readers can tell these apart.
+/// `strong` for texts; `shade` and `owner-0` to `owner-7` for areas. The main series are orange and
+/// blue, because color-blind readers can tell these apart.
 const STYLE: &str = "\
 text{font:13px system-ui,-apple-system,'Segoe UI',sans-serif;fill:#24292f}\
 .strong{font-size:17px;font-weight:600}.soft{font-size:12px;fill:#57606a}\
@@ -32,8 +41,10 @@ path.a{stroke:#e07b39}path.b{stroke:#2f6fb5}path.c{stroke:#7d8590}\
 text.a,text.b,text.c{font-weight:600}\
 .axis{stroke:#8c959f;stroke-width:1}.grid{stroke:#8c959f;stroke-opacity:.25;stroke-width:1}\
 .ideal{stroke:#24292f;stroke-width:1.5;stroke-dasharray:5 3}\
-.owner-0{fill:#2f6fb5}.owner-1{fill:#e07b39}.owner-2{fill:#4a9f5b}.owner-3{fill:#b84a62}\
-.owner-4{fill:#7e5bb5}.owner-5{fill:#b9972f}.owner-6{fill:#3ba3a8}.owner-7{fill:#7d8590}\
+.shade{fill:#8c959f;fill-opacity:.18}\
+[class^=owner]{fill:currentColor}\
+.owner-0{color:#2f6fb5}.owner-1{color:#e07b39}.owner-2{color:#4a9f5b}.owner-3{color:#b84a62}\
+.owner-4{color:#7e5bb5}.owner-5{color:#b9972f}.owner-6{color:#3ba3a8}.owner-7{color:#7d8590}\
 @media(prefers-color-scheme:dark){text{fill:#e6edf3}.soft{fill:#9198a1}\
 .ideal{stroke:#e6edf3}.a{fill:#f0935a}.b{fill:#5a9be0}path.a{stroke:#f0935a}path.b{stroke:#5a9be0}}";
 
@@ -67,11 +78,54 @@ impl Svg {
         self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
     }
 
+    /// Cells of a grid, given by column and row and sorted by row. Each is filled with a horizontal
+    /// stripe, whose `thickness` is 0 to 1. This takes only a few bytes for each cell.
+    pub fn cells(
+        &mut self,
+        class: &str,
+        corner: (f64, f64),
+        side: f64,
+        thickness: f64,
+        cells: &[(usize, usize)],
+    ) {
+        let (mut path, mut pen) = (String::new(), None);
+        for run in cells.chunk_by(|left, right| (left.0 + 1, left.1) == *right) {
+            let (column, row) = run[0];
+            path += &match pen.replace((column + run.len(), row)) {
+                Some((end, pen_row)) if pen_row == row => format!("m{} 0", column - end),
+                _ => format!("M{column} {row}.5"),
+            };
+            path += &format!("h{}", run.len());
+        }
+        let (x, y) = (Rounded(corner.0), Rounded(corner.1));
+        let place = format!(r#"transform="translate({x} {y}) scale({side})""#);
+        let stroke = format!(r#"stroke="currentColor" stroke-width="{thickness}""#);
+        self.put(format_args!(r#"<path class="{class}" {place} {stroke} d="{path}"/>"#));
+    }
+
+    /// A curved band from left to right, given by the upper corners of its ends.
+    pub fn band(
+        &mut self,
+        class: &str,
+        opacity: f64,
+        from: (f64, f64),
+        to: (f64, f64),
+        height: f64,
+    ) {
+        let [left, middle, right] = [from.0, (from.0 + to.0) / 2.0, to.0].map(Rounded);
+        let [a, b, c, d] = [from.1, to.1, to.1 + height, from.1 + height].map(Rounded);
+        let upper = format!("M{left} {a}C{middle} {a} {middle} {b} {right} {b}");
+        let lower = format!("V{c}C{middle} {c} {middle} {d} {left} {d}z");
+        self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{upper}{lower}"/>"#));
+    }
+
+    /// A small filled circle.
     pub fn dot(&mut self, class: &str, x: f64, y: f64) {
         let (x, y) = (Rounded(x), Rounded(y));
         self.put(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
     }
 
+    /// A straight line.
     pub fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
         self.put(format_args!(
             r#"<line class="{class}" x1="{}" y1="{}" x2="{}" y2="{}"/>"#,
@@ -103,6 +157,7 @@ impl Svg {
         self.put(format_args!(r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#, class.trim()));
     }
 
+    /// The text of the SVG file.
     pub fn finish(self) -> String {
         let (width, height) = (Rounded(self.width), Rounded(self.height));
         format!(
@@ -117,6 +172,26 @@ impl Svg {
     fn put(&mut self, element: std::fmt::Arguments<'_>) {
         writeln!(self.body, "{element}").expect("writing to a String cannot fail");
     }
+}
+
+/// The distance between grid lines: 1, 2 or 5 times a power of ten, at least `min` and at least 1.
+pub fn round_step(min: f64) -> f64 {
+    let power = 10f64.powf(min.max(1.0).log10().floor());
+    let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| min <= factor * power);
+    factor.unwrap_or(10.0) * power
+}
+
+/// The number with a comma between groups of three digits.
+pub fn grouped(number: u64) -> String {
+    let digits = number.to_string();
+    let mut text = String::new();
+    for (at, digit) in digits.char_indices() {
+        if 0 < at && (digits.len() - at).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
 }
 
 /// A length with at most one decimal place, which keeps the files small.
@@ -136,6 +211,20 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn numbers_are_round_and_grouped() {
+        let steps = [0.3, 1.0, 1.5, 30.0, 51_000.0].map(round_step);
+        assert_eq!(steps, [1.0, 1.0, 2.0, 50.0, 100_000.0]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+    }
+
+    #[test]
+    fn neighboring_cells_are_drawn_as_one_stripe() {
+        let mut svg = Svg::new(10.0, 10.0, "");
+        svg.cells("owner-0", (0.0, 0.0), 5.0, 1.0, &[(1, 0), (2, 0), (5, 0), (0, 1)]);
+        assert!(svg.finish().contains(r#"d="M1 0.5h2m2 0h1M0 1.5h1""#));
+    }
 
     #[test]
     fn texts_are_escaped() {

@@ -200,6 +200,10 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
                 Ok(Some(Err(error))) => return Err(error.into()),
                 Err(_) => {}
             }
+            // A cluster was added. The changes of several clusters arrive in no common order.
+            if session.client.is_sharded().await {
+                return Err(CliError::usage(ONE_CLUSTER));
+            }
             for (key, value) in &changes {
                 match value {
                     Some(_) => copied.insert(key.clone()),

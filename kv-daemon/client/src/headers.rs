@@ -24,9 +24,6 @@ pub static TIME_LEFT: HeaderName = HeaderName::from_static("kv-time-left-ms");
 pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
-/// A shard map epoch. The answering cluster has stopped serving every slot (group of keys) that was
-/// moved away from it up to this epoch ([`carp::ownership::MapProgress::released_up_to`]).
-pub static RELEASED: HeaderName = HeaderName::from_static("carp-released");
 
 /// The revisions in a line of `If-Match` or `If-None-Match`, such as `"7", W/"9"`. `None` if it is
 /// not a list of tags.

@@ -20,9 +20,10 @@ impl Client {
     /// its id, which is given to keys with [`PutOptions`](crate::PutOptions). If the lease is not
     /// renewed in time, it ends, and its keys are deleted.
     ///
-    /// If several clusters share a shard map, a lease belongs to the cluster that owns `key`, and
-    /// only that cluster's keys can be attached to the lease. Pass the same `key`, or any key of
-    /// that cluster, to the other lease methods. With a single cluster, `key` may be empty.
+    /// If several clusters share a shard map, a lease belongs to the slot of `key`, and moves with
+    /// that slot. Pass the same `key` to the other lease methods, and attach only keys with the
+    /// same `{tag}`: a lease with keys in other slots keeps those slots from moving. With a single
+    /// cluster, `key` may be empty.
     ///
     /// # Errors
     /// As [`Client::put`].

@@ -33,8 +33,10 @@
 //! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
 //!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
 //!   answer names a larger epoch, it fetches the newer map in the background. On status 421, which
-//!   names the owner of the key, the client corrects its copy of the map and asks that owner, at
-//!   most twice. Without a map, all requests go to the configured servers.
+//!   names the owner of the key, the client corrects its copy of the map and asks that owner. If
+//!   the redirect is older than what the client knows, the node lags behind, and the client asks
+//!   the next one. So a request follows its key while slots move. Without a map, all requests go to
+//!   the configured servers.
 //! - Servers are tried in the order given, starting with the one that answered last.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
@@ -76,7 +78,7 @@ pub use error::{Error, Problem};
 pub use keys::{Deleted, Precondition, Put, PutOptions};
 pub use list::{Item, ListOptions, ListPage, Listing};
 pub use members::NewLeader;
-pub use shard_map::InstalledMap;
+pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
 pub use watch::{WatchOptions, Watcher};
 

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use carp::{Epoch, ShardMap};
+use carp::{Epoch, ShardMap, ShardMapError};
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 
 use crate::classify::{Access, NextStep, classify, problem};
@@ -22,10 +22,6 @@ const ANSWER_GRACE: Duration = Duration::from_millis(500);
 
 /// How long to wait for one server when fetching the shard map.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How many redirects one request follows. More redirects would help only while the shard map keeps
-/// changing.
-const REDIRECTS_MAX: u32 = 2;
 
 /// The first wait before all servers are asked again. It doubles with each round, up to
 /// `BACKOFF_MAX`.
@@ -44,7 +40,7 @@ impl Client {
         let routes = &self.inner.routes;
         let deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline).await;
-        let (mut attempt, mut rounds, mut redirects) = (0, 0, 0);
+        let (mut attempt, mut rounds) = (0, 0);
         // `is_repeatable`: the write has a retry key (`Idempotency-Key`), so resending it is safe.
         // `may_be_applied`: an earlier attempt may have been applied.
         let (mut is_repeatable, mut may_be_applied) =
@@ -74,21 +70,26 @@ impl Client {
                 }
                 NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
                 NextStep::Fail(error) => return Err(with_server(error)),
-                // Do not follow a redirect if an earlier attempt may have been applied: the new
-                // owner does not know the retry key, and could apply the write again.
-                NextStep::Redirect { error, .. }
-                    if redirects == REDIRECTS_MAX || may_be_applied =>
+                // Each redirect that is followed names a later owner of the slot, so redirects
+                // cannot go in circles. The answers that are kept for retries move with their slot,
+                // so the new owner recognizes a write that an earlier attempt has applied.
+                NextStep::Redirect { moved: Some(moved), .. }
+                    if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
-                    return Err(with_server(error));
-                }
-                NextStep::Redirect { moved, .. } => {
-                    redirects += 1;
                     attempt = 0;
-                    if !moved.is_some_and(|moved| routes.on_redirect(&moved)) {
-                        self.fetch_map(deadline).await;
-                    }
                     continue;
                 }
+                // Another request has followed the same redirect in the meantime.
+                NextStep::Redirect { .. }
+                    if key.is_some_and(|key| {
+                        routes.route(key).servers.list() != route.servers.list()
+                    }) =>
+                {
+                    attempt = 0;
+                    continue;
+                }
+                // The server does not know yet that the slot has moved to its cluster.
+                NextStep::Redirect { error, .. } => (None, error),
                 // The cluster has no room to store the answer for retries. Send the write without a
                 // retry key.
                 NextStep::Retry { error: Error::NotApplied(problem), .. }
@@ -161,8 +162,8 @@ impl Client {
         }
     }
 
-    /// Whether there is a shard map, as far as the client knows.
-    pub(super) async fn is_sharded(&self) -> bool {
+    /// Whether there is a shard map, as far as the client knows. Usually sends no request.
+    pub async fn is_sharded(&self) -> bool {
         self.refresh_map(Instant::now() + self.settings().timeout).await;
         self.inner.routes.etag().is_some()
     }
@@ -190,12 +191,12 @@ impl Client {
     }
 
     /// Asks one server after the other for the shard map, until one sends it. If the client knows
-    /// of no map, the first server without a map ends the search too. Returns `None` on success,
-    /// and the last error if the search failed.
-    async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
+    /// of no map, the first server without a map ends the search too. Servers that lag behind the
+    /// client are skipped. Returns `None` on success, and the last error if the search failed.
+    pub(super) async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
-        let mut last_error = None;
+        let (mut last_error, mut has_found_map) = (None, false);
         for attempt in 0..servers.list().len() {
             let server = &servers.list()[servers.index(attempt)];
             let mut call = Call::get("/carp");
@@ -213,12 +214,14 @@ impl Client {
             match reply.status.as_u16() {
                 200 => match ShardMap::from_json(&reply.body).and_then(|map| routes.update(map)) {
                     Ok(()) => return None,
+                    Err(ShardMapError::OlderEpoch { .. }) => has_found_map = true,
                     Err(error) => {
                         log::warn!("{server} sent a shard map that cannot be used: {error}");
                         let error = Error::InvalidAnswer(error.to_string());
                         last_error = Some(with_server(server, error));
                     }
                 },
+                304 if routes.knows_of_newer_map() => has_found_map = true,
                 304 => {
                     routes.not_modified();
                     return None;
@@ -235,6 +238,10 @@ impl Client {
                 }
             }
         }
+        if has_found_map {
+            routes.not_modified();
+            return None;
+        }
         match last_error {
             Some(_) => routes.fetch_failed(),
             None => routes.no_map_found(),
@@ -242,7 +249,7 @@ impl Client {
         last_error
     }
 
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         server: &ServerUrl,
         call: &Call,

@@ -6,12 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
-use carp::{Epoch, MemberId, Moved, Router, ShardMap};
+use carp::{Epoch, Member, MemberId, Moved, Router, ShardMap};
 
 use crate::url::ServerUrl;
 
 /// If no server could send a newer shard map, how long to wait before asking for it again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// While slots move, the map changes many times a second. It is fetched in the background at most
+/// once in this time; in between, redirects correct single slots.
+const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 
 /// Servers that can all answer a request: those the client was given, or those of one cluster.
 #[derive(Debug)]
@@ -24,6 +28,17 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) fn new(list: Vec<ServerUrl>) -> Servers {
         Servers { list, preferred: AtomicUsize::new(0) }
+    }
+
+    /// The servers at these URLs; `None` if no URL can be used.
+    pub(super) fn at(urls: &[String]) -> Option<Servers> {
+        let list: Vec<ServerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
+        (!list.is_empty()).then(|| Servers::new(list))
+    }
+
+    /// Whether these are the servers at `urls`.
+    pub(super) fn are_at(&self, urls: &[String]) -> bool {
+        Servers::at(urls).is_some_and(|other| other.list == self.list)
     }
 
     pub(super) fn list(&self) -> &[ServerUrl] {
@@ -106,7 +121,8 @@ impl RouteCache {
             (Some(_), None) => Freshness::Fresh,
             (Some(fetched), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
-                match router.needs_refresh() || ttl <= fetched.elapsed() {
+                let age_max = if router.needs_refresh() { REFRESH_PAUSE.min(ttl) } else { ttl };
+                match age_max <= fetched.elapsed() {
                     true => Freshness::Stale,
                     false => Freshness::Fresh,
                 }
@@ -119,28 +135,28 @@ impl RouteCache {
         self.read().router.as_ref().map(|router| router.shard_map().clone())
     }
 
+    /// The members of the shard map; none if there is no map.
+    pub(super) fn members(&self) -> Vec<Member> {
+        self.read().router.iter().flat_map(|it| it.shard_map().members()).cloned().collect()
+    }
+
     /// Where to send a request about this key: to the owner's servers. If there is no map, or it
     /// lists no usable URL of the owner, to the servers the client was given, which forward it.
     pub(super) fn route(&self, key: &[u8]) -> Route {
         let by_forwarding = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
-        let owner = {
+        {
             let cached = self.read();
             let Some(router) = &cached.router else { return by_forwarding() };
             let target = router.route(key);
             if let Some(servers) = cached.clusters.get(target.owner) {
                 return Route { servers: Arc::clone(servers), epoch: Some(target.epoch) };
             }
-            target.owner.clone()
-        };
+        }
         let mut cached = self.write();
         let Some(router) = &cached.router else { return by_forwarding() };
         let target = router.route(key);
-        let urls: Vec<ServerUrl> = target.urls.iter().filter_map(|url| url.parse().ok()).collect();
-        if *target.owner != owner || urls.is_empty() {
-            return by_forwarding();
-        }
-        let epoch = Some(target.epoch);
-        let servers = Arc::new(Servers::new(urls));
+        let Some(servers) = Servers::at(target.urls) else { return by_forwarding() };
+        let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
         cached.clusters.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
     }
@@ -162,13 +178,13 @@ impl RouteCache {
     }
 
     /// Corrects the owner of one slot (a group of keys that hash alike) from a redirect. Returns
-    /// false if the redirect is not newer than the map: then only a newer map helps.
+    /// false if the redirect is not newer than what the client knows.
     pub(super) fn on_redirect(&self, moved: &Moved) -> bool {
         let mut cached = self.write();
         let Some(router) = &mut cached.router else { return false };
         let is_new = router.on_redirect(moved);
-        if is_new {
-            // The redirect may list other URLs of the owner.
+        // The redirect may list other URLs of the owner.
+        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.are_at(&moved.urls)) {
             cached.clusters.remove(&moved.owner);
         }
         is_new
@@ -188,7 +204,7 @@ impl RouteCache {
         cached.fetched_at = Some(Instant::now());
         cached.map_was_created = false;
         cached.failed_at = None;
-        let all_servers = self.with_members(&map);
+        let (all_servers, members) = (self.with_members(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
             Some(router) => router.update(map)?,
             none => {
@@ -197,8 +213,13 @@ impl RouteCache {
             }
         };
         if is_new {
-            cached.clusters.clear();
-            cached.all_servers = Some(Arc::new(all_servers));
+            // Keep the lists that have not changed, because they know which server answered last.
+            cached.clusters.retain(|id, servers| {
+                members.iter().any(|member| member.id == *id && servers.are_at(&member.urls))
+            });
+            if cached.all_servers.as_ref().is_none_or(|old| old.list != all_servers.list) {
+                cached.all_servers = Some(Arc::new(all_servers));
+            }
         }
         Ok(())
     }
@@ -233,6 +254,11 @@ impl RouteCache {
         cached.router.is_some() || cached.map_was_created
     }
 
+    /// Whether an answer has named a later epoch than that of the client's map.
+    pub(super) fn knows_of_newer_map(&self) -> bool {
+        self.read().router.as_ref().is_some_and(Router::needs_refresh)
+    }
+
     /// Records that there is no map, and drops all cached routes.
     pub(super) fn no_map_found(&self) {
         *self.write() = Cached { fetched_at: Some(Instant::now()), ..Cached::default() };
@@ -249,7 +275,7 @@ impl RouteCache {
 
 #[cfg(test)]
 mod tests {
-    use carp::{Change, Member};
+    use carp::Change;
 
     use super::*;
 
@@ -269,6 +295,23 @@ mod tests {
 
     fn authority(route: &Route) -> &str {
         route.servers.list()[route.servers.index(0)].authority()
+    }
+
+    fn freshness_after_pause(routes: &RouteCache) -> Freshness {
+        routes.write().fetched_at = Some(Instant::now() - REFRESH_PAUSE);
+        routes.freshness()
+    }
+
+    #[test]
+    fn a_newer_map_keeps_the_server_that_answered_last() {
+        let mut only = member("a", 1);
+        only.urls.push("http://127.0.0.1:2".to_owned());
+        let (routes, mut map) = (routes(), ShardMap::new("kv", only).unwrap());
+        routes.update(map.clone()).unwrap();
+        routes.route(b"k").servers.prefer(1);
+        map.start_plan(&map.plan(Change::Add(member("b", 3))).unwrap()).unwrap();
+        routes.update(map).unwrap();
+        assert_eq!(authority(&routes.route(b"k")), "127.0.0.1:2");
     }
 
     #[test]
@@ -316,7 +359,7 @@ mod tests {
         assert!(routes.on_redirect(&moved));
         assert!(!routes.on_redirect(&moved), "a repeated redirect is not new");
         assert_eq!(authority(&routes.route(key.as_bytes())), "127.0.0.1:3");
-        assert_eq!(routes.freshness(), Freshness::Stale);
+        assert_eq!(freshness_after_pause(&routes), Freshness::Stale);
     }
 
     #[test]
@@ -328,7 +371,7 @@ mod tests {
         assert_eq!(asked, ["127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:2"]);
         routes.on_epoch(Epoch(2));
         routes.fetch_failed();
-        assert_eq!(routes.freshness(), Freshness::Fresh, "there is a pause before the next fetch");
+        assert_eq!(freshness_after_pause(&routes), Freshness::Fresh, "the next fetch must wait");
     }
 
     #[test]
@@ -338,9 +381,9 @@ mod tests {
         let mut newer = map();
         newer.apply_plan(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
         routes.on_epoch(Epoch(2));
-        assert_eq!(routes.freshness(), Freshness::Stale);
+        assert_eq!(freshness_after_pause(&routes), Freshness::Stale);
         routes.update(newer).unwrap();
-        assert_eq!(routes.freshness(), Freshness::Fresh);
+        assert_eq!(freshness_after_pause(&routes), Freshness::Fresh);
         assert!(routes.update(map()).is_err());
         assert_eq!(routes.shard_map().unwrap().epoch(), Epoch(2));
     }

@@ -1,19 +1,40 @@
-//! Installs a shard map: the client sends it to one server of any cluster, and the other clusters
-//! fetch it from there. The servers decide whether the map may replace the current one.
+//! Changes the shard map, and reports how far the slots have moved. Any node of any member accepts
+//! these requests; the servers decide whether a change is possible.
 
 use bytes::Bytes;
-use carp::ShardMap;
+use carp::{Change, Member, MemberId, ShardMap};
 use hyper::Method;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 use crate::Client;
 use crate::classify::Access;
 use crate::error::Error;
+use crate::json::shard_map::{MovesProgress, PlannedChange};
 use crate::keys::parse_json;
 use crate::pool::Call;
-use crate::url::ServerUrl;
+use crate::url::{ServerUrl, map_member_path};
 
-/// The answer of a cluster that was sent a shard map.
+/// A change of the shard map that is in force.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MapChange {
+    /// Adds, drains or removes a member, or changes its weight. A new member must be an empty
+    /// cluster that is running.
+    Members(Change),
+    /// Removes a member that is lost for good. **Its keys are lost**: its slots go to the other
+    /// members without them. Refused while the member answers.
+    Forget(MemberId),
+    /// Suspends the copying of slots.
+    Pause,
+    /// Continues the copying of slots.
+    Resume,
+    /// Leaves each slot with its present owner.
+    Cancel,
+    /// Sets how many bytes each cluster may send in a second; 0 for no limit.
+    Limit(u64),
+}
+
+/// The answer of a cluster that was sent a shard map or a change of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct InstalledMap {
     /// The epoch of the map that the cluster uses now.
@@ -23,9 +44,61 @@ pub struct InstalledMap {
 }
 
 impl Client {
-    /// Installs a shard map in the cluster of the first server that can be reached. Clusters that
-    /// already have a map fetch the new one from there. A cluster without a map must be sent the
-    /// map directly, with [`Client::set_shard_map_at`].
+    /// Shows what a change of the members would move, without making the change.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if the change is not possible.
+    pub async fn plan_change(&self, change: &Change) -> Result<PlannedChange, Error> {
+        let body = match change {
+            Change::Add(member) => json!({ "add": member_json(member) }),
+            Change::Drain(id) => json!({ "drain": id }),
+            Change::Remove(id) => json!({ "remove": id }),
+            Change::Weight(id, weight) => json!({ "weight": { "id": id, "weight": weight } }),
+        };
+        let call = with_json(Method::POST, "/carp/plan", &body);
+        parse_json(&self.request(None, Access::Read, call).await?)
+    }
+
+    /// Changes the shard map. Returns when the change is decided; the slots move afterwards (see
+    /// [`Client::moves`]).
+    ///
+    /// # Errors
+    /// As [`Client::set_shard_map`].
+    pub async fn change_shard_map(&self, change: &MapChange) -> Result<InstalledMap, Error> {
+        let path = |id: &MemberId| map_member_path(id.as_str());
+        let call = match change {
+            MapChange::Members(Change::Add(member)) => {
+                with_json(Method::POST, "/carp/members", &member_json(member))
+            }
+            MapChange::Members(Change::Drain(id)) => {
+                with_json(Method::PATCH, &path(id), &json!({ "state": "draining" }))
+            }
+            MapChange::Members(Change::Weight(id, weight)) => {
+                with_json(Method::PATCH, &path(id), &json!({ "weight": weight }))
+            }
+            MapChange::Members(Change::Remove(id)) => Call::new(Method::DELETE, path(id)),
+            MapChange::Forget(id) => Call::new(Method::DELETE, path(id) + "?accept_data_loss"),
+            MapChange::Pause => Call::new(Method::POST, "/carp/moves/pause"),
+            MapChange::Resume => Call::new(Method::POST, "/carp/moves/resume"),
+            MapChange::Cancel => Call::new(Method::POST, "/carp/moves/cancel"),
+            MapChange::Limit(bytes_per_s) => {
+                with_json(Method::PUT, "/carp/limit", &json!({ "bytes_per_s": bytes_per_s }))
+            }
+        };
+        parse_json(&self.request(None, Access::Write, call).await?)
+    }
+
+    /// How far the planned moves have got, with a report of each cluster.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if there is no shard map.
+    pub async fn moves(&self) -> Result<MovesProgress, Error> {
+        parse_json(&self.request(None, Access::Read, Call::get("/carp/moves")).await?)
+    }
+
+    /// Installs a shard map. If there is a map already, this sets only the members and the targets
+    /// of the slots, which then move. A first map must be sent to each cluster, with
+    /// [`Client::set_shard_map_at`].
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if the map is invalid (400) or cannot replace the current map
@@ -45,6 +118,16 @@ impl Client {
     ) -> Result<InstalledMap, Error> {
         parse_json(&self.write_at(server, put_map(map)).await?)
     }
+}
+
+fn member_json(member: &Member) -> Value {
+    json!({ "id": member.id, "urls": member.urls, "weight": member.weight })
+}
+
+fn with_json(method: Method, target: &str, body: &Value) -> Call {
+    let mut call = Call::new(method, target);
+    call.body = body.to_string().into();
+    call
 }
 
 fn put_map(map: &ShardMap) -> Call {

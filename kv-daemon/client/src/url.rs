@@ -87,6 +87,13 @@ pub(super) fn member_path(member: &str) -> String {
     path
 }
 
+/// The path of a member of the shard map.
+pub(super) fn map_member_path(member: &str) -> String {
+    let mut path = "/carp/members/".to_owned();
+    encode(&mut path, member.as_bytes(), b"-._~");
+    path
+}
+
 /// Appends `name=value` to a target, after `?` if it is the first parameter, else after `&`.
 pub(super) fn push_param(target: &mut String, name: &str, value: &[u8]) {
     target.push(if target.contains('?') { '&' } else { '?' });

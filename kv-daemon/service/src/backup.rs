@@ -35,7 +35,7 @@ const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
 /// The format of a backup.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// What a backup contains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -24,9 +24,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::request::{Answer, Failure, LIST_ITEMS_MAX, Listed, OperationResult, Request};
+use crate::sharding::ShardAnswer;
 
 /// The only version of the format that this program reads and writes.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// The longest head, in bytes: 64 MiB. The largest head in practice is that of a list of 10,000
 /// keys of 4096 bytes each.
@@ -98,6 +99,7 @@ fn request_values(request: &mut Request) -> Vec<&mut Bytes> {
         Request::Transaction { command, .. } => vec![command],
         Request::SetMap { text, .. } => vec![text],
         Request::Get { .. }
+        | Request::Shard(_)
         | Request::Delete { .. }
         | Request::Lease { .. }
         | Request::List { .. }
@@ -113,6 +115,7 @@ fn result_values(result: &mut Result<Answer, Failure>) -> Vec<&mut Bytes> {
     match result {
         Ok(Answer::Got { record: Some(record), .. }) => vec![&mut record.value],
         Ok(Answer::Listed(listed)) => values_of(listed).collect(),
+        Ok(Answer::Shard(ShardAnswer::Piece(piece))) => vec![piece],
         Ok(Answer::Transaction(result)) => {
             let mut values = Vec::new();
             for operation in &mut result.operations {

@@ -1,13 +1,13 @@
-//! Decides which cluster a request belongs to, from this node's copy of the shard map. That copy
-//! may be older than the leader's, so the store checks ownership again when it applies a write or
-//! serves a read.
+//! Decides which cluster a request belongs to, from what this node has applied of the log. That may
+//! be less than the leader has applied, so the store checks ownership again when it applies a write
+//! or serves a read.
 
 use bytes::Bytes;
 use carp::{MemberId, Moved, Ownership, SlotState};
 
 use crate::request::{Reason, Request};
 use crate::store::command::Command;
-use crate::store::ownership::{WrongCluster, check_ownership};
+use crate::store::ownership::{Access, WrongCluster, check_ownership};
 
 /// Where to serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,24 +23,33 @@ pub(crate) enum Destination {
         /// The URLs of its nodes; any of them will do.
         urls: Vec<String>,
     },
-    /// This cluster is taking over the key, and no cluster is known to serve it in the meantime.
-    Importing,
+    /// The key is in the last steps of a move: ask again in a moment.
+    Moving,
     /// No cluster can serve the request, for this reason.
     Nowhere(Reason),
 }
 
-/// Decides where to serve a request. `client_epoch` is the epoch of the client's own shard map, if
-/// the client keeps a map and sent the request directly to this node. A client whose map is newer
-/// than ours is not redirected; its request is forwarded.
+/// How a request has come to this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    /// The epoch of the client's own shard map, if it keeps one.
+    pub client_epoch: Option<u64>,
+    /// Whether another node has forwarded the request.
+    pub is_forwarded: bool,
+    /// Whether the request has already waited as long as the last steps of a move usually take.
+    pub has_waited: bool,
+}
+
+/// Decides where to serve a request.
 pub(crate) fn destination(
     ownership: &Ownership,
     request: &Request,
-    client_epoch: Option<u64>,
+    arrival: Arrival,
 ) -> Destination {
     let transaction_key;
     let key = match request {
-        Request::Transaction { command, .. } => {
-            match key_of_transaction(ownership, command) {
+        Request::Transaction { command, retry_key, .. } => {
+            match key_of_transaction(ownership, command, retry_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,
                 Ok(None) => return Destination::ThisCluster,
                 Err(reason) => return Destination::Nowhere(reason),
@@ -52,30 +61,36 @@ pub(crate) fn destination(
             None => return Destination::ThisCluster,
         },
     };
-    let forward = |to: &MemberId, urls: &[String]| Destination::Forward {
-        to: to.clone(),
-        urls: urls.to_vec(),
+    let is_moving = match ownership.state_of(key) {
+        SlotState::Frozen if request.is_write() => true,
+        SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
+            return Destination::ThisCluster;
+        }
+        // The source may have released the slot already, and would send the request back. If it has
+        // cancelled the move instead, the request must not wait until this cluster learns that.
+        SlotState::Ready => !arrival.has_waited,
+        // The sender knows that the slot was released, so this node lags behind.
+        SlotState::Importing => arrival.is_forwarded && !arrival.has_waited,
+        SlotState::Released | SlotState::Dropping | SlotState::Elsewhere => false,
     };
-    match ownership.slot_state(ownership.shard_map().slot(key)) {
-        SlotState::Serving => Destination::ThisCluster,
-        SlotState::Elsewhere(owner) => {
-            let redirect =
-                client_epoch.is_some_and(|epoch| epoch <= ownership.shard_map().epoch().0);
-            match ownership.redirect(key).filter(|_| redirect) {
-                Some(moved) => Destination::Redirect(Box::new(moved)),
-                None => forward(&owner.id, &owner.urls),
-            }
-        }
-        SlotState::Importing(Some(previous_owner)) => {
-            forward(&previous_owner.id, &previous_owner.urls)
-        }
-        SlotState::Importing(None) => Destination::Importing,
+    let Some(moved) = ownership.redirect(key).filter(|_| !is_moving) else {
+        return Destination::Moving;
+    };
+    // Only clients are redirected, and only if their map is not newer than ours.
+    let is_outdated = arrival.client_epoch.is_some_and(|epoch| epoch <= moved.epoch.0);
+    match is_outdated && !arrival.is_forwarded {
+        true => Destination::Redirect(Box::new(moved)),
+        false => Destination::Forward { to: moved.owner, urls: moved.urls },
     }
 }
 
-/// The key that decides where to serve a transaction; `None` if this cluster serves all its keys.
-/// The error says why no cluster can serve it.
-fn key_of_transaction(ownership: &Ownership, command: &Bytes) -> Result<Option<Bytes>, Reason> {
+/// The key that decides where to serve a transaction; `None` if this cluster serves all its keys
+/// now. The error says why no cluster can serve it.
+fn key_of_transaction(
+    ownership: &Ownership,
+    command: &Bytes,
+    has_retry_key: bool,
+) -> Result<Option<Bytes>, Reason> {
     let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
     if command.spans_clusters(ownership) {
         let why =
@@ -83,12 +98,20 @@ fn key_of_transaction(ownership: &Ownership, command: &Bytes) -> Result<Option<B
         return Err(Reason::Invalid { why: why.to_owned() });
     }
     let keys = command.routing_keys();
-    match check_ownership(ownership, &keys) {
+    let first_in = |is_wanted: fn(SlotState) -> bool| {
+        let key = keys.iter().find(|key| is_wanted(ownership.state_of(key)));
+        key.map(|key| Bytes::copy_from_slice(key))
+    };
+    let access = if command.only_reads() { Access::Read } else { Access::Write };
+    match check_ownership(ownership, &keys, access) {
         Ok(()) => Ok(None),
-        Err(WrongCluster::SeveralClusters(owners)) => Err(Reason::SeveralClusters { owners }),
-        Err(WrongCluster::Elsewhere) => {
-            let key = keys.iter().find(|key| !ownership.serves(key));
-            Ok(key.map(|key| Bytes::copy_from_slice(key)))
+        Err(WrongCluster::Frozen) => Ok(first_in(|state| state == SlotState::Frozen)),
+        Err(WrongCluster::Elsewhere) => Ok(first_in(|state| !state.is_served())),
+        // The transaction may have been carried out before some of its keys moved. Then the owner
+        // of the first key has the answer.
+        Err(WrongCluster::SeveralClusters(_)) if has_retry_key && access == Access::Write => {
+            Ok(first_in(|_| true))
         }
+        Err(WrongCluster::SeveralClusters(owners)) => Err(Reason::SeveralClusters { owners }),
     }
 }

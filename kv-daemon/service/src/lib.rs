@@ -8,7 +8,8 @@
 //! until the local store has every acknowledged write (a read barrier).
 //!
 //! - Several clusters can share a shard map. The store then knows which keys this cluster owns
-//!   ([`store::ownership`]), and `destination` finds the owner of every other key.
+//!   ([`store::ownership`]), and `destination` finds the owner of every other key. [`sharding`]
+//!   keeps the map up to date and moves slots between the clusters.
 //! - The store remembers its last changes, and a [`watch::Watch`] follows them.
 //! - [`upkeep`] proposes maintenance commands, such as ending expired leases.
 //! - A full store refuses writes that need more memory ([`quota`]).
@@ -27,6 +28,7 @@ pub mod params;
 pub mod quota;
 mod reader;
 pub mod request;
+pub mod sharding;
 pub mod store;
 pub mod units;
 pub mod upkeep;

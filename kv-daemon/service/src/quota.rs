@@ -84,6 +84,7 @@ pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
         | Request::Transaction { .. }
         | Request::Lease { .. }
         | Request::SetMap { .. }
+        | Request::Shard(_)
         | Request::Compact { .. } => false,
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The formats themselves are documented beside their encoders, in `store`. Reading never panics.
 //! Byte fields are slices of the buffer and not copies.
-//! Integers are little-endian, of fixed width or LEB128: 7 bits per byte, the lowest first, and the
-//! highest bit of each byte says whether another one follows.
+//! Integers are LEB128: 7 bits per byte, the lowest first, and the highest bit of each byte says
+//! whether another one follows.
 
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
@@ -40,15 +40,9 @@ impl<'a> Reader<'a> {
     }
 
     pub fn u8(&mut self, field: &str) -> Result<u8, Malformed> {
-        Ok(self.array::<1>(field)?[0])
-    }
-
-    pub fn u16(&mut self, field: &str) -> Result<u16, Malformed> {
-        Ok(u16::from_le_bytes(self.array(field)?))
-    }
-
-    pub fn u64(&mut self, field: &str) -> Result<u64, Malformed> {
-        Ok(u64::from_le_bytes(self.array(field)?))
+        self.check_remaining(1, field)?;
+        (self.field_at, self.at) = (self.at, self.at + 1);
+        Ok(self.bytes[self.field_at])
     }
 
     /// Reads an integer in LEB128. Only the shortest form is accepted, so that each command has one
@@ -131,15 +125,6 @@ impl<'a> Reader<'a> {
             ));
         }
         Ok(())
-    }
-
-    fn array<const N: usize>(&mut self, field: &str) -> Result<[u8; N], Malformed> {
-        self.check_remaining(N, field)?;
-        let mut array = [0; N];
-        array.copy_from_slice(&self.bytes[self.at..self.at + N]);
-        self.field_at = self.at;
-        self.at += N;
-        Ok(array)
     }
 }
 

@@ -15,6 +15,7 @@ use carp::{MemberId, Moved};
 use serde::{Deserialize, Serialize};
 
 use crate::key_range::KeyRange;
+use crate::sharding::{ShardAnswer, ShardRequest};
 
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -101,6 +102,8 @@ pub enum Request {
         /// The oldest revision to keep.
         revision: u64,
     },
+    /// A request of another cluster about the shard map or a move of slots.
+    Shard(Box<ShardRequest>),
 }
 
 /// A request about leases. The ids are chosen by clients or by the store, and never 0.
@@ -355,6 +358,8 @@ pub enum Answer {
         /// The oldest revision that can be read now.
         oldest: u64,
     },
+    /// The answer to [`Request::Shard`].
+    Shard(ShardAnswer),
 }
 
 /// The result of a transaction.
@@ -416,6 +421,10 @@ pub struct Listed {
     pub next: Option<Bytes>,
     /// The store's revision.
     pub revision: u64,
+    /// Identifies the slots that the page covers ([`carp::Ownership::slots_digest`]), so that the
+    /// pages of several clusters can be combined while slots move. It is 0 without a shard map, in
+    /// a transaction, and for an older revision.
+    pub slots_digest: u64,
 }
 
 /// Why a request failed.
@@ -518,9 +527,8 @@ pub enum Reason {
         /// The keys of each cluster.
         owners: BTreeMap<MemberId, Vec<Bytes>>,
     },
-    /// This cluster is taking over the key, but the previous owner has not yet confirmed that it no
-    /// longer serves it.
-    Importing,
+    /// The key is moving to another cluster, and the last step of the move takes too long.
+    Moving,
     /// No node of the cluster that owns the key could be reached.
     Unreachable {
         /// The name of that cluster.
@@ -572,6 +580,9 @@ impl Reason {
 impl Request {
     /// Whether the request may change the store.
     pub fn is_write(&self) -> bool {
+        if let Request::Shard(request) = self {
+            return matches!(**request, ShardRequest::Export(..));
+        }
         !matches!(
             self,
             Request::Get { .. }
@@ -584,6 +595,15 @@ impl Request {
                     ..
                 }
         )
+    }
+
+    /// Whether the answer to a read may be stale.
+    pub(crate) fn read_level(&self) -> ReadLevel {
+        match self {
+            Request::Get { level, .. } | Request::List { level, .. } => *level,
+            Request::Shard(request) => request.read_level(),
+            _ => ReadLevel::Linearizable,
+        }
     }
 
     /// Whether only the leader can answer the request, although the request changes nothing in the
@@ -608,6 +628,7 @@ impl Request {
             Request::Get { .. }
             | Request::List { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => {}
         }
         self
@@ -625,6 +646,7 @@ impl Request {
             Request::Get { .. }
             | Request::List { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => None,
         }
     }
@@ -639,6 +661,7 @@ impl Request {
             Request::Transaction { .. }
             | Request::List { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => None,
         }
     }
@@ -667,7 +690,7 @@ impl Request {
                 | LeaseAction::Show { id } => valid(*id != 0, "the id of a lease is not 0"),
                 LeaseAction::List { .. } => Ok(()),
             },
-            Request::Transaction { .. } | Request::Compact { .. } => Ok(()),
+            Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { text, .. } => {
                 valid(text.len() <= JSON_BYTES_MAX, "a shard map is at most 4 MiB long")

@@ -1,5 +1,6 @@
 //! Maintenance commands that the leader proposes on its own: ending expired leases, compacting the
-//! history, and forgetting the answers saved for retried writes.
+//! history, forgetting the answers saved for retried writes, taking back slots that were frozen for
+//! too long, and dropping the keys of slots that have moved away.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use carp::moves::{ExportState, MoveId};
 use raft_core::types::{Index, Term, Time};
 
 use crate::request::LeaseInfo;
@@ -26,10 +28,16 @@ use crate::store::Store;
 use crate::store::answers::encode_forget;
 use crate::store::command::encode_compact;
 use crate::store::leases::LeaseCommand;
+use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
 
 /// How long answers are kept for retries, at least.
 pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
+
+/// How long slots may be frozen before their move is cancelled. Writes to the slots wait that long
+/// if the destination fails in the last steps of a move. With a shorter time, no move could end
+/// between clusters with slow disks or a slow network.
+pub const FROZEN_MAX: Duration = Duration::from_secs(1);
 
 /// How many changes a compaction forgets at most, unless a single transaction has more: about a
 /// millisecond of work. The next call of `Upkeep::due` compacts further.
@@ -60,6 +68,8 @@ pub struct Upkeep {
     pub history_bytes_max: u64,
     /// How long answers are kept for retries.
     pub answers_kept_for: Duration,
+    /// How long slots may be frozen; see [`FROZEN_MAX`].
+    pub frozen_max: Duration,
 }
 
 /// The leader's timers for leases and saved answers. They are not replicated.
@@ -78,6 +88,8 @@ pub(crate) struct LeaderMemory {
     proposed: BTreeMap<u64, Time>,
     /// Samples of the applied index, each with the time it was taken, oldest first.
     applied: VecDeque<(Time, Index)>,
+    /// The moves whose slots are frozen, and when this leader first saw that.
+    frozen_since: BTreeMap<MoveId, Time>,
 }
 
 impl Upkeep {
@@ -97,13 +109,16 @@ impl Upkeep {
         // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
         let (ended, oldest_answer) = (memory.ended_leases(&view, now), view.answers.oldest());
-        let mut due = Vec::from_iter(compact_to.map(encode_compact));
+        let overdue = memory.overdue_moves(&view, now, self.frozen_max);
+        let mut due = Vec::from_iter(overdue.map(|id| MoveCommand::Cancel(id.clone()).encode()));
+        due.extend(compact_to.map(encode_compact));
         if !ended.is_empty() {
             due.push(LeaseCommand::End { term, numbers: ended }.encode());
         }
         let forget_below = memory.sample_applied(now, applied, self.answers_kept_for);
         let is_due = |below: &Index| oldest_answer.is_some_and(|oldest| oldest < *below);
         due.extend(forget_below.filter(is_due).map(encode_forget));
+        due.extend(view.has_keys_to_drop().then(|| MoveCommand::Drop.encode()));
         due
     }
 }
@@ -114,6 +129,21 @@ impl LeaderMemory {
         if self.term < term {
             *self = LeaderMemory { term, ..LeaderMemory::default() };
         }
+    }
+
+    /// The moves whose slots have been frozen for `frozen_max`.
+    fn overdue_moves(
+        &mut self,
+        store: &Store,
+        now: Time,
+        frozen_max: Duration,
+    ) -> impl Iterator<Item = &MoveId> + use<'_> {
+        let exports = store.ownership().into_iter().flat_map(|ownership| ownership.open_exports());
+        let frozen = exports.filter(|(_, export)| export.state == ExportState::Frozen);
+        let since = |id: &MoveId| self.frozen_since.get(id).copied().unwrap_or(now);
+        self.frozen_since = frozen.map(|(id, _)| (id.clone(), since(&id))).collect();
+        let overdue = self.frozen_since.iter().filter(move |(_, it)| **it + frozen_max <= now);
+        overdue.map(|(id, _)| id)
     }
 
     /// The leases that have to end now.

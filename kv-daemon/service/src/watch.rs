@@ -4,9 +4,15 @@
 //! more memory than a fast one. The client gets every event as long as the history reaches back to
 //! that position, and an error after that; events are never skipped silently. The position means
 //! the same on every node, so a client can continue on another node.
+//!
+//! If the watched keys are in one slot and the slot moves, the watch ends with the position at
+//! which it continues in the other cluster. A watch of several slots returns the changes that
+//! happen in this cluster.
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
+use crate::store::command::routing_key;
+use crate::store::moves::boundaries::Boundary;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
 
@@ -22,6 +28,16 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 pub struct Watch {
     range: KeyRange,
     next: EventId,
+}
+
+/// Why a watch cannot continue in this store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interruption {
+    /// The store does not have all changes that the watch has not seen. The client has to read the
+    /// keys and begin a new watch after the revision of that read.
+    Compacted(Compacted),
+    /// The keys belong to another cluster. The watch continues there at [`Watch::next`].
+    Moved,
 }
 
 impl Watch {
@@ -51,15 +67,40 @@ impl Watch {
     /// this store.
     ///
     /// # Errors
-    /// The store has forgotten changes that this watch has not seen. The client has to read the
-    /// keys and begin a new watch after the revision of that read.
-    pub fn read(&mut self, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
+    /// The watch cannot continue in this store.
+    pub fn read(&mut self, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
         store.with(|store| self.read_view(store))
     }
 
     /// Like [`read`](Watch::read), but reads from a view (a clone) of the store.
-    pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Compacted> {
-        let (events, next) = store.changes(&self.range, self.next, VISITED_MAX, EVENT_BYTES_MAX)?;
+    pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
+        let Some((key, ownership)) = routing_key(&self.range).zip(store.ownership()) else {
+            return self.read_changes(store);
+        };
+        let (is_served, boundary) = (ownership.serves(key), store.boundary_of(key));
+        let Boundary { released_at, arrived_at, left_at } = boundary;
+        if !is_served && left_at <= self.next.revision {
+            return Err(Interruption::Moved);
+        }
+        if self.next.revision < released_at {
+            return Err(Interruption::Compacted(Compacted { oldest: arrived_at }));
+        }
+        self.skip_to(EventId { revision: arrived_at, number: 0 });
+        let events = self.read_changes(store)?;
+        if is_served {
+            return Ok(events);
+        }
+        // Later revisions of this cluster say nothing about the keys.
+        self.next = self.next.min(EventId { revision: left_at, number: 0 });
+        match events.is_empty() && self.next.revision == left_at {
+            true => Err(Interruption::Moved),
+            false => Ok(events),
+        }
+    }
+
+    fn read_changes(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
+        let changes = store.changes(&self.range, self.next, VISITED_MAX, EVENT_BYTES_MAX);
+        let (events, next) = changes.map_err(Interruption::Compacted)?;
         self.next = next;
         Ok(events)
     }

@@ -161,7 +161,9 @@ impl Access {
                 Err(Denied::Forbidden(why.to_owned()))
             }
             Request::Lease { .. } => Ok(()),
-            Request::SetMap { .. } | Request::Compact { .. } => self.check_role(Role::Admin),
+            Request::SetMap { .. } | Request::Compact { .. } | Request::Shard(_) => {
+                self.check_role(Role::Admin)
+            }
         }
     }
 

@@ -18,7 +18,8 @@ use crate::node::{KvNode, RequestOrigin};
 use crate::observe::etcd_calls::EtcdCalls;
 use kv_client::from_files::FromFiles;
 use kv_service::backup::{BackupEncoder, BackupInfo};
-use kv_service::request::{Failure, ListQuery, ListShape, ReadLevel, Reason, Request};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
 use kv_service::store::Store;
 
 /// How many backups may be sent at a time. Each holds a read-only copy of the store, which keeps
@@ -80,7 +81,8 @@ impl Shared {
     /// A view of the store as it is now, which later writes do not change. The view contains every
     /// write acknowledged before this call, unless `level` allows a stale read.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
-        let query = ListQuery { shape: ListShape::Count, limit: 1, ..ListQuery::default() };
+        // Any read waits for those writes, and this one costs next to nothing.
+        let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
         self.node.ask(request, deadline, RequestOrigin::default()).await?;
         Ok(self.node.require_serving().map_err(Failure::without_outcome)?.store.view())

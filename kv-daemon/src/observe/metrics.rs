@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use carp::Ownership;
+use carp::SlotState;
 use raft_core::consensus::event::{PeerStatus, Status};
 use raft_core::node::{NodeStatus, SYNC_BUCKETS_MICROS};
 use raft_core::types::{NodeId, Time};
@@ -13,6 +13,7 @@ use super::prometheus::{BUCKETS_MICROS, Text};
 use super::status::hex;
 use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, Serving, name_of};
+use kv_service::store::Store;
 
 /// Adds all metrics of the node to `text`.
 pub fn write(node: &KvNode, text: &mut Text) {
@@ -42,7 +43,7 @@ pub fn write(node: &KvNode, text: &mut Text) {
         );
         text.gauge("kv_leases", "Leases, including those of single keys.", store.lease_count());
         text.gauge("kv_watchers", "Open watches.", node.watches.count());
-        add_carp_families(text, node, store.ownership().map(|ownership| &**ownership));
+        add_carp_families(text, node, &store);
     }
     add_process_families(text, node);
 }
@@ -141,19 +142,32 @@ fn add_raft_families(text: &mut Text, node: &KvNode, serving: &Serving) {
     text.gauge("kv_wal_has_room", "0 while the disk is full.", u8::from(status.disk_has_room));
 }
 
-fn add_carp_families(text: &mut Text, node: &KvNode, ownership: Option<&Ownership>) {
-    let sharding = &node.sharding;
+fn add_carp_families(text: &mut Text, node: &KvNode, store: &Store) {
+    let (sharding, ownership) = (&node.sharding, store.ownership());
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let epoch = ownership.map_or(0, |ownership| ownership.shard_map().epoch().0);
     text.gauge("kv_carp_epoch", "Epoch of the current shard map; 0 without one.", epoch);
-    let (serving, importing) = ownership
-        .map_or((0, 0), |ownership| (ownership.slots_serving(), ownership.slots_importing()));
+    let serving = ownership.map_or(0, |ownership| ownership.slots_serving());
     text.gauge("kv_carp_slots_serving", "Slots that this cluster serves.", serving);
-    text.gauge(
-        "kv_carp_slots_importing",
-        "Slots that this cluster is taking over and does not serve yet.",
-        importing,
-    );
+    text.family("kv_carp_slots", "gauge", "Slots by their state in this cluster.");
+    for state in SlotState::ALL {
+        let count = ownership.map_or(0, |ownership| ownership.count(state));
+        text.sample("kv_carp_slots", &[("state", state.name())], count);
+    }
+    let left = ownership.map_or(0, |ownership| ownership.shard_map().slots_left());
+    text.gauge("kv_carp_slots_left", "Slots that still have to move, in all clusters.", left);
+    let totals = store.import_totals();
+    text.family("kv_carp_moves_total", "counter", "Moves of slots to this cluster.");
+    text.sample("kv_carp_moves_total", &[("result", "completed")], totals.completed);
+    text.sample("kv_carp_moves_total", &[("result", "failed")], totals.failed);
+    text.counter("kv_carp_imported_keys_total", "Keys copied to this cluster.", totals.keys);
+    text.counter("kv_carp_imported_bytes_total", "Bytes copied to this cluster.", totals.bytes);
+    let help = "Time from freezing slots to serving them here, if this node led the move.";
+    text.family("kv_carp_pause_seconds", "histogram", help);
+    let (counts, sum_micros) = sharding.pauses.read();
+    text.histogram("kv_carp_pause_seconds", &[], &BUCKETS_MICROS, &counts, sum_micros);
+    let held = load(&sharding.held);
+    text.counter("kv_carp_held_total", "Requests that waited because their key was moving.", held);
     let forwarded = load(&sharding.forwarded);
     text.counter("kv_carp_forwarded_total", "Requests forwarded to other clusters.", forwarded);
     let misdirected = load(&sharding.misdirected);

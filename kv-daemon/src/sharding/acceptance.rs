@@ -1,7 +1,6 @@
-//! Asks the other clusters whether they would accept a new shard map, before it is installed here.
-//! A cluster refuses a map that takes away slots (hash buckets of keys) that still hold keys. If
-//! the remaining clusters used that map anyway, the operator would believe that the slots have
-//! moved.
+//! Asks the other clusters whether they would accept a shard map, before it is installed here as
+//! the first one. A cluster refuses its first map if it holds keys in slots (hash buckets of keys)
+//! of other clusters. If the remaining clusters used that map anyway, those keys would be missing.
 
 use std::time::Duration;
 
@@ -18,23 +17,14 @@ use kv_client::pool::Call;
 /// How long a node of another cluster may take to answer. That node may have to scan all its keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks every other cluster that is a member of the new map. `current` is the map that this
-/// cluster, `me`, uses now. The error message names each cluster that refuses the map, or that
-/// would lose slots but does not answer. Clusters that lose nothing may be down: they fetch the map
-/// later.
-pub async fn check(
-    remote: &RemoteClusters,
-    me: &MemberId,
-    current: Option<&ShardMap>,
-    map: &ShardMap,
-) -> Result<(), String> {
+/// Asks every member of the map except this cluster, `me`. The error message names each cluster
+/// that refuses the map. Clusters may be down: they check the map when they get it.
+pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Result<(), String> {
     let mut call = Call::new(Method::PUT, "/carp?dry_run");
     call.body = Bytes::from(map.to_json());
-    let changes = current.map_or(Vec::new(), |current| current.diff(map));
     let others = map.members().iter().filter(|member| member.id != *me);
     let asks = others.map(|other| async {
         let answer = remote.fetch(&other.id, &other.urls, &call, ANSWER_TIMEOUT).await;
-        let slots = changes.iter().filter(|change| *change.from == other.id).count();
         match answer {
             Ok(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
                 Some(name) if name == other.id.as_str() => Ok(()),
@@ -51,12 +41,7 @@ pub async fn check(
                 let why = problem["detail"].as_str().unwrap_or("it gave no reason.");
                 Err(format!("Cluster {} refuses this map: {why}", other.id))
             }
-            Err(_) if slots == 0 => Ok(()),
-            Err(why) => Err(format!(
-                "Cluster {} would lose {slots} slots, but does not say whether they hold keys: \
-                 {why}.",
-                other.id
-            )),
+            Err(_) => Ok(()),
         }
     });
     let refusals: Vec<String> = join_all(asks).await.into_iter().filter_map(Result::err).collect();

@@ -1,197 +1,175 @@
 //! Keeps the shard map of this cluster up to date.
 //!
-//! Every node of the cluster runs [`run`], which notices when the map in the log has changed. Once
-//! a second, the leader also asks the other clusters for their maps and for the slots (hash buckets
-//! of keys) that they have released, that is, stopped serving. The leader proposes newer maps and
-//! released slots to this cluster's log. The store decides whether a map is accepted. If the store
-//! refuses a map, the reason is logged once.
+//! Every node of the cluster runs [`run`], which notices when the map in the log has changed. The
+//! leader also asks the other clusters for reports. It proposes their maps if they are newer and,
+//! in the coordinator, a map that shows the slots that have moved (`Report::next_map`). The store
+//! decides whether a map is accepted. If the store refuses a map, the reason is logged once.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use carp::{Epoch, MapRefused, MemberId, ShardMap};
-use futures_util::future::join_all;
-use raft_core::proposals::Outcome;
+use carp::{MapRefused, Member, MemberId, Ownership, ShardMap, ShardMapError};
 
+use super::clusters;
 use crate::node::{KvNode, RequestOrigin, Serving};
 use kv_service::request::Request;
-use kv_service::store::command::Reply;
-use kv_service::store::ownership::ShardCommand;
+use kv_service::sharding::Report;
 
 /// How often a store that already has a map is checked for a newer one. A longer interval delays
 /// the answers to clients that wait for a map.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// How often the other clusters are asked, and how often a store without a map is checked for one.
-/// With a longer interval, a new map takes longer to reach all clusters.
+/// How often a store without a map is checked for one. Most clusters never get one.
+const FIRST_MAP_INTERVAL: Duration = Duration::from_millis(250);
+/// How often all other clusters are asked. With a longer interval, a cluster that has missed a map
+/// takes longer to get it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node of another cluster may take to answer, and how long a read barrier may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a proposal may take. After that the next round tries again.
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// While slots move: how often the coordinator asks their destinations, and the other clusters ask
+/// the coordinator. With a longer interval, more requests are redirected or forwarded.
+const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read barrier or a proposal may take. After that the next round tries again.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>) {
-    let mut polled_at = None;
-    let mut refusals = Refusals::default();
+    let Some(serving) = node.serving() else { return };
+    let (mut polled_at, mut polled_all_at) = (None, None);
+    let is_due = |last: &mut Option<Instant>, interval| {
+        let is_due = last.is_none_or(|last| interval <= last.elapsed());
+        *last = if is_due { Some(Instant::now()) } else { *last };
+        is_due
+    };
+    let mut proposer = Proposer { node: &node, serving, refused: None };
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
-        let Some(serving) = node.serving() else { return };
-        let has_map = serving.store.ownership().is_some();
-        tokio::time::sleep(if has_map { CHECK_INTERVAL } else { POLL_INTERVAL }).await;
+        let has_map = serving.store.map_epoch().is_some();
+        tokio::time::sleep(if has_map { CHECK_INTERVAL } else { FIRST_MAP_INTERVAL }).await;
         if let Some(ownership) = serving.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        let is_leader = serving.handle.status().leads();
-        if !is_leader || polled_at.is_some_and(|at: Instant| at.elapsed() < POLL_INTERVAL) {
+        if !serving.handle.status().leads() || !is_due(&mut polled_at, MOVING_POLL_INTERVAL) {
             continue;
         }
-        polled_at = Some(Instant::now());
-        if !is_initial_map_done {
-            is_initial_map_done = propose_initial_map(&node, serving, &mut refusals).await;
+        let asks_all = is_due(&mut polled_all_at, POLL_INTERVAL);
+        if asks_all && !is_initial_map_done {
+            is_initial_map_done = proposer.propose_initial_map().await;
         }
-        poll_other_clusters(&node, serving, &mut refusals).await;
-    }
-}
-
-/// Proposes the map of `--carp` if it is newer than the current one. Returns `false` if this has to
-/// be tried again.
-async fn propose_initial_map(node: &KvNode, serving: &Serving, refusals: &mut Refusals) -> bool {
-    let (Some(initial_map), Some(me)) = (&node.sharding.initial_map, &node.sharding.name) else {
-        return true;
-    };
-    // The current map is known only when everything committed so far has been applied here.
-    if serving.handle.read_barrier(Some(Instant::now() + ANSWER_TIMEOUT)).await.is_err() {
-        return false;
-    }
-    let ownership = serving.store.ownership();
-    let source = format!("--carp {}", initial_map.path);
-    if let Some(ownership) = ownership.as_ref().filter(|ownership| ownership.cluster() != me) {
-        let (ours, theirs) = (ownership.cluster().clone(), me.clone());
-        refusals.log(&source, &MapRefused::OtherName { ours, theirs });
-        return true;
-    }
-    match initial_map.map_to_propose(ownership.as_ref().map(|ownership| ownership.shard_map())) {
-        Err(fault) => {
-            refusals.log(&source, &MapRefused::Invalid(fault));
-            true
-        }
-        Ok(map) => propose_map(node, me, map, &source, refusals).await,
-    }
-}
-
-/// Asks every other cluster for its map. Proposes the newest map, and proposes taking over the
-/// slots that the other clusters have released.
-async fn poll_other_clusters(node: &KvNode, serving: &Serving, refusals: &mut Refusals) {
-    let Some(ownership) = serving.store.ownership() else { return };
-    let epoch = ownership.shard_map().epoch();
-    let others = ownership.others();
-    let remote = &node.sharding.remote;
-    let ask = |other| remote.fetch_report(other, Some(epoch), ANSWER_TIMEOUT);
-    let reports = join_all(others.iter().map(ask)).await;
-
-    let mut newest: Option<(&MemberId, ShardMap)> = None;
-    let mut progress = BTreeMap::new();
-    for (other, report) in others.iter().zip(reports) {
-        let report = match report {
-            Ok(report) => report,
-            Err(reason) => {
-                log::debug!("no shard map from cluster {}: {reason}", other.id);
-                continue;
-            }
-        };
-        let is_newest =
-            |map: &ShardMap| newest.as_ref().is_none_or(|(_, best)| best.epoch() < map.epoch());
-        if let Some(map) = report.map.filter(is_newest) {
-            newest = Some((&other.id, map));
-        }
-        progress.insert(other.id.clone(), report.progress);
-    }
-    if let Some((from, map)) = newest.filter(|(_, map)| epoch < map.epoch()) {
-        propose_map(node, ownership.cluster(), map, from.as_str(), refusals).await;
-    }
-    // Read the ownership again: the newer map may have taken effect.
-    let ownership = serving.store.ownership();
-    if ownership.is_some_and(|ownership| ownership.can_complete_handoffs(&progress)) {
-        let command = ShardCommand::CompleteHandoffs { reports: progress }.encode();
-        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let proposed = serving.handle.propose(command, Some(deadline)).await;
-        if let Outcome::Applied { reply: Reply::HandoffsCompleted { changed: true }, .. } = proposed
+        let Some(ownership) = serving.store.ownership() else { continue };
+        let others =
+            if asks_all { ownership.others().collect() } else { busy_clusters(&ownership) };
+        let reports = clusters::reports(&node, others, ownership.shard_map().epoch()).await;
+        let reports: Vec<Report> = reports.into_iter().flatten().collect();
+        // Read the ownership again: it may have changed while the clusters were asked.
+        let ownership = serving.store.ownership().unwrap_or(ownership);
+        let Some(map) = Report::next_map(&ownership, &reports) else { continue };
+        // The new member may be another cluster that has got the name of this one.
+        if let Some(me) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
+            && let Err(why) = clusters::check_own_urls(&node, me).await
         {
-            let ownership = serving.store.ownership();
-            let slots = ownership.map_or(0, |ownership| ownership.slots_serving());
-            log::info!("other clusters have released slots: this cluster now serves {slots}");
+            log::warn!(
+                "this cluster does not follow the shard map of epoch {}: {why}",
+                map.epoch()
+            );
+            continue;
         }
+        proposer.propose(ownership.cluster(), map, "the other clusters").await;
     }
 }
 
-/// Proposes a map. Returns `false` if the map was not installed, but a later attempt may succeed.
-async fn propose_map(
-    node: &KvNode,
-    me: &MemberId,
-    map: ShardMap,
-    source: &str,
-    refusals: &mut Refusals,
-) -> bool {
-    let Some(serving) = node.serving() else { return false };
-    let state = (map.epoch(), serving.store.revision());
-    if refusals.last_state == Some(state) {
-        return false;
-    }
-    // First check the map against a read-only copy of the store. Otherwise a map that is refused
-    // would be written to the log every second, and the Raft node would count keys each time.
-    let (view, name, candidate) = (serving.store.view(), me.clone(), map.clone());
-    let checked = tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await;
-    match checked {
-        // This cluster already uses this map.
-        Ok(Ok(None)) => return true,
-        Ok(Ok(Some(_))) => {}
-        Ok(Err(refused)) => {
-            refusals.log(source, &refused);
-            refusals.last_state = Some(state);
-            // Only this refusal is temporary: the map can be accepted once the keys are deleted.
-            return !matches!(refused, MapRefused::HoldsKeys { .. });
+/// The clusters that may soon have news because slots are moving.
+fn busy_clusters(ownership: &Ownership) -> Vec<&Member> {
+    let (map, moves) = (ownership.shard_map(), ownership.shard_map().moves());
+    let has_news = |other: &&Member| match map.coordinator().id == *ownership.cluster() {
+        true => moves.iter().any(|it| it.to == other.id),
+        false => !moves.is_empty() && other.id == map.coordinator().id,
+    };
+    ownership.others().filter(has_news).collect()
+}
+
+/// Proposes maps to the log of this cluster.
+struct Proposer<'a> {
+    node: &'a KvNode,
+    serving: &'a Serving,
+    /// Why the last map was refused, and the revision of the store at that time.
+    refused: Option<(MapRefused, u64)>,
+}
+
+impl Proposer<'_> {
+    /// Proposes the map of `--carp` if this cluster has none, or is the coordinator and has an
+    /// older one. Returns `false` if this has to be tried again.
+    async fn propose_initial_map(&mut self) -> bool {
+        let (sharding, store) = (&self.node.sharding, &self.serving.store);
+        let Some((initial_map, me)) = sharding.initial_map.as_ref().zip(sharding.name.as_ref())
+        else {
+            return true;
+        };
+        // The current map is known only when everything committed so far has been applied here.
+        if self.serving.handle.read_barrier(Some(Instant::now() + TIMEOUT)).await.is_err() {
+            return false;
         }
-        Err(_) => return false,
-    }
-    let epoch = map.epoch();
-    let request = Request::SetMap { cluster: me.clone(), text: map.to_json().into() };
-    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-    match node.ask(request, deadline, RequestOrigin::default()).await {
-        Ok(_) => {
-            log::info!("now using the shard map of epoch {epoch}, from {source}");
-            true
+        // While the keys stay the same, a map that was refused because of them is refused again.
+        if let Some((MapRefused::HoldsKeys { .. }, revision)) = &self.refused
+            && *revision == store.revision()
+        {
+            return false;
         }
-        Err(failure) => {
-            log::warn!(
+        let (ownership, source) = (store.ownership(), format!("--carp {}", initial_map.path));
+        if let Some(ownership) = &ownership {
+            if ownership.cluster() != me {
+                let (ours, theirs) = (ownership.cluster().clone(), me.clone());
+                return self.refuse(&source, MapRefused::OtherName { ours, theirs });
+            }
+            if ownership.shard_map().coordinator().id != *me {
+                return true;
+            }
+        }
+        match initial_map.map_to_propose(ownership.as_ref().map(|it| it.shard_map())) {
+            // The map has changed since the file was written, as it does with every move.
+            Err(ShardMapError::OlderEpoch { .. }) => true,
+            Err(fault) => self.refuse(&source, MapRefused::Invalid(fault)),
+            Ok(map) => self.propose(me, map, &source).await,
+        }
+    }
+
+    /// Proposes a map. Returns `false` if it was not installed, but a later attempt may succeed.
+    async fn propose(&mut self, me: &MemberId, map: ShardMap, source: &str) -> bool {
+        // First check the map against a read-only copy of the store. Otherwise a map that is
+        // refused would be written to the log every second.
+        let (view, name, candidate) = (self.serving.store.view(), me.clone(), map.clone());
+        match tokio::task::spawn_blocking(move || view.check_map(&name, candidate)).await {
+            Ok(Ok(Some(_))) => {}
+            // This cluster has this map already, or has just got a newer one.
+            Ok(Ok(None) | Err(MapRefused::Invalid(ShardMapError::OlderEpoch { .. }))) => {
+                return true;
+            }
+            Ok(Err(refused)) => return self.refuse(source, refused),
+            Err(_) => return false,
+        }
+        let (epoch, left) = (map.epoch(), map.slots_left());
+        let request = Request::SetMap { cluster: me.clone(), text: map.to_json().into() };
+        let result =
+            self.node.ask(request, Instant::now() + TIMEOUT, RequestOrigin::default()).await;
+        match &result {
+            Ok(_) => log::info!(
+                "now using the shard map of epoch {epoch}, from {source}; {left} slots have to move"
+            ),
+            Err(failure) => log::warn!(
                 "cannot write the shard map of epoch {epoch}, from {source}, to the log: {:?}",
                 failure.reason
-            );
-            false
+            ),
         }
+        result.is_ok()
     }
-}
 
-/// Remembers which maps were refused, so that each refusal is logged once.
-#[derive(Default)]
-struct Refusals {
-    /// The source of the last refused map, and the reason.
-    last: Option<(String, MapRefused)>,
-    /// The epoch of the last refused map, and the revision of the store at that time. While both
-    /// stay the same, the map would be refused again.
-    last_state: Option<(Epoch, u64)>,
-}
-
-impl Refusals {
     /// Logs that a map is refused, unless the last refusal was the same, apart from the number of
-    /// keys.
-    fn log(&mut self, source: &str, reason: &MapRefused) {
-        let is_known = self.last.as_ref().is_some_and(|(last_source, last)| {
-            let holds_keys = |reason: &MapRefused| matches!(reason, MapRefused::HoldsKeys { .. });
-            last_source == source && (last == reason || holds_keys(last) && holds_keys(reason))
-        });
-        if !is_known {
+    /// keys. Returns whether the refusal is final: a map can be accepted once keys are deleted.
+    fn refuse(&mut self, source: &str, reason: MapRefused) -> bool {
+        let holds_keys = |reason: &MapRefused| matches!(reason, MapRefused::HoldsKeys { .. });
+        let is_same =
+            |last: &MapRefused| *last == reason || holds_keys(last) && holds_keys(&reason);
+        if !self.refused.as_ref().is_some_and(|(last, _)| is_same(last)) {
             log::warn!("the shard map from {source} is refused, the old one stays: {reason}");
         }
-        self.last = Some((source.to_owned(), reason.clone()));
+        let is_final = !holds_keys(&reason);
+        self.refused = Some((reason, self.serving.store.revision()));
+        is_final
     }
 }

@@ -6,13 +6,18 @@
 //! clock:
 //!
 //! - [`initial_map`] reads the shard map that a node is started with.
-//! - [`acceptance`] asks the other clusters whether they would accept a new map.
+//! - [`acceptance`] asks the other clusters whether they would accept a first map.
+//! - [`change`] changes the map for an operator.
 //! - [`map_sync`] notices new maps in the log. On the leader, it also brings newer maps of other
-//!   clusters into the log, and learns which slots they have released.
-//! - [`remote`] sends requests to other clusters.
+//!   clusters into the log, and publishes the slots that have moved.
+//! - [`import`] moves slots to this cluster.
+//! - [`clusters`] asks any member of the map, and [`remote`] sends the requests to other clusters.
 //! - [`scatter`] lists the keys of all clusters.
 
 pub mod acceptance;
+pub mod change;
+pub mod clusters;
+pub mod import;
 pub mod initial_map;
 pub mod map_sync;
 pub mod remote;
@@ -29,6 +34,7 @@ use kv_client::tls::ClientTls;
 
 use self::initial_map::InitialMap;
 use self::remote::RemoteClusters;
+use crate::observe::prometheus::Histogram;
 
 /// How many shard maps are kept, including the current map. A client that already has one of these
 /// maps can fetch just the changes since then.
@@ -49,6 +55,10 @@ pub struct ShardingState {
     pub forwarded: AtomicU64,
     /// Counts clients that were told to ask another cluster.
     pub misdirected: AtomicU64,
+    /// Counts requests that had to wait because their keys were moving.
+    pub held: AtomicU64,
+    /// How long writes may have waited in each move that this node has completed.
+    pub pauses: Histogram,
     /// The epoch (version number) of the current shard map; 0 if there is no map.
     epoch: watch::Sender<u64>,
     /// The current map and those before it, the newest last.
@@ -70,6 +80,8 @@ impl ShardingState {
             remote: RemoteClusters::new(tls, remote_requests_max),
             forwarded: AtomicU64::new(0),
             misdirected: AtomicU64::new(0),
+            held: AtomicU64::new(0),
+            pauses: Histogram::default(),
             epoch: watch::channel(0).0,
             recent_maps: Mutex::default(),
             scatter_permits: Semaphore::new(SCATTERS_MAX),

@@ -4,22 +4,22 @@
 //! The request is `POST /carp/ask`, with a body encoded by `kv_service::codec`. The response
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
 //! little-endian. The header `KV-Forwarded` counts how often the request was forwarded,
-//! `KV-Time-Left-Ms` is the time that is left until its deadline.
+//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response has the id of
+//! the Raft cluster that answers in `KV-Raft-Cluster`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::ownership::{MapProgress, RemoteCluster};
-use carp::{Epoch, MemberId, ShardMap};
-use hyper::header::{HeaderValue, IF_NONE_MATCH};
+use carp::MemberId;
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use kv_client::ServerUrl;
-use kv_client::headers::{CLUSTER, EPOCH, FORWARDED, RELEASED, SERVED_BY, TIME_LEFT};
+use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, TIME_LEFT};
 use kv_client::pool::{Call, ExchangeError, Pool, Reply};
 use kv_client::tls::ClientTls;
 use kv_service::call::Forwarded;
@@ -29,20 +29,16 @@ use kv_service::request::Request;
 /// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
 
+pub static RAFT_CLUSTER: HeaderName = HeaderName::from_static("kv-raft-cluster");
+
 /// The result of a request to another cluster.
 #[derive(Debug)]
 pub struct RemoteAnswer {
     pub forwarded: Forwarded,
     /// The epoch of that cluster's shard map, if it answered and has a map.
     pub epoch: Option<u64>,
-}
-
-/// What another cluster reports about itself.
-#[derive(Debug)]
-pub struct ClusterReport {
-    pub progress: MapProgress,
-    /// That cluster's shard map; `None` if the caller already has a map of the same epoch.
-    pub map: Option<ShardMap>,
+    /// The id of that Raft cluster, if it answered.
+    pub raft_cluster: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -82,10 +78,10 @@ impl RemoteClusters {
         let left = u64::try_from(left).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(left));
         for (position, url) in self.urls_in_order(cluster, urls) {
-            let mut epoch = None;
+            let (mut epoch, mut raft_cluster) = (None, None);
             let forwarded = match self.exchange(&url, &call, give_up_at).await {
                 Ok(reply) => {
-                    epoch = reply.number(&EPOCH);
+                    (epoch, raft_cluster) = (reply.number(&EPOCH), reply.number(&RAFT_CLUSTER));
                     result_of(reply)
                 }
                 Err(ExchangeError::NothingSent(why)) => {
@@ -98,13 +94,18 @@ impl RemoteClusters {
                 }
             };
             match forwarded {
+                // A host that drops packets may have taken all the time. Then the next request must
+                // not begin with the same host.
+                Forwarded::NothingSent if give_up_at <= Instant::now() => {
+                    self.prefer(cluster, position + 1);
+                }
                 Forwarded::NothingSent => continue,
                 Forwarded::Answered(_) => self.prefer(cluster, position),
                 Forwarded::Broken => self.prefer(cluster, position + 1),
             }
-            return RemoteAnswer { forwarded, epoch };
+            return RemoteAnswer { forwarded, epoch, raft_cluster };
         }
-        RemoteAnswer { forwarded: Forwarded::NothingSent, epoch: None }
+        RemoteAnswer { forwarded: Forwarded::NothingSent, epoch: None, raft_cluster: None }
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
@@ -133,37 +134,10 @@ impl RemoteClusters {
         Err(last_error)
     }
 
-    /// Asks another cluster for its shard map and its progress in releasing slots. The report
-    /// leaves out the map if the map's epoch equals `known`. The error is a human-readable reason.
-    pub async fn fetch_report(
-        &self,
-        other: &RemoteCluster,
-        known: Option<Epoch>,
-        timeout: Duration,
-    ) -> Result<ClusterReport, String> {
-        let mut call = Call::get("/carp");
-        if let Some(known) = known {
-            let etag = HeaderValue::from_str(&format!("\"{known}\""));
-            call.headers.insert(IF_NONE_MATCH, etag.expect("digits and quotes are valid"));
-        }
-        let reply = self.fetch(&other.id, &other.urls, &call, timeout).await?;
-        let cluster = reply.header(&CLUSTER).unwrap_or_default();
-        if cluster != other.id.as_str() {
-            return Err(match cluster {
-                "" => format!("the server at its URL has no shard map (status {})", reply.status),
-                cluster => format!("its URL belongs to cluster {cluster}"),
-            });
-        }
-        let epoch =
-            |name| reply.number(name).map(Epoch).ok_or(format!("the header {name} is missing"));
-        let progress = MapProgress { epoch: epoch(&EPOCH)?, released_up_to: epoch(&RELEASED)? };
-        let map = match reply.status {
-            StatusCode::OK => {
-                Some(ShardMap::from_json(&reply.body).map_err(|fault| fault.to_string())?)
-            }
-            _ => None,
-        };
-        Ok(ClusterReport { progress, map })
+    /// Makes the next request to `cluster` go to another of its nodes.
+    pub fn prefer_next(&self, cluster: &MemberId) {
+        let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
+        *preferred.entry(cluster.clone()).or_default() += 1;
     }
 
     async fn exchange(
@@ -259,6 +233,17 @@ mod tests {
             second = ask(100) => second.unwrap_err(),
         };
         assert!(matches!(second, ExchangeError::NothingSent(why) if why.contains("too many")));
+    }
+
+    /// Regression: a cluster looked dead as long as its first host did not accept connections.
+    #[tokio::test]
+    async fn after_a_host_has_taken_all_the_time_the_next_one_is_asked_first() {
+        // Without a permit, a request waits for its deadline before anything is sent.
+        let (remote, cluster) = (RemoteClusters::new(None, 0), MemberId::new("b").unwrap());
+        let urls = ["http://127.0.0.1:1", "http://127.0.0.1:2"].map(str::to_owned);
+        let (request, now) = (Request::Compact { revision: 1 }, Instant::now());
+        remote.forward(&cluster, &urls, &request, now, now, 1).await;
+        assert_eq!(remote.urls_in_order(&cluster, &urls)[0].0, 1);
     }
 
     #[test]

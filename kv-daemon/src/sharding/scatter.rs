@@ -1,26 +1,28 @@
 //! Lists and deletes keys across all clusters of the shard map (scatter-gather).
 //!
-//! For a list, each cluster is asked for its keys, page by page, and the pages are merged. No key
-//! appears twice, since a cluster holds only keys of its own slots. The list is either complete, or
-//! it fails. It fails if a cluster
+//! For a list, each cluster is asked for its keys, page by page, and the pages are merged. Each
+//! page says which slots it covers. If the pages do not cover each slot exactly once, because slots
+//! have moved in between, the list starts over. So it is either complete, without any key twice, or
+//! it fails. It fails if
 //!
-//! - cannot be reached within [`LEADER_WAIT_MAX`], or answers with an error;
-//! - still has no shard map after that time, and so may hold keys of any slot;
-//! - has a newer shard map, which may contain clusters that are unknown here, and this cluster does
-//!   not get that map before the deadline.
+//! - a cluster cannot be reached within [`LEADER_WAIT_MAX`], or answers with an error;
+//! - a cluster still has no shard map after that time, and so may hold keys of any slot;
+//! - some slots are missing until the deadline. For example, they may be in a cluster that only a
+//!   newer shard map lists.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use carp::Ownership;
-use carp::ownership::RemoteCluster;
+use carp::{Member, Ownership};
 use futures_util::future::try_join_all;
 
 use crate::node::{KvNode, RequestOrigin, Serving};
 use crate::sharding::remote::RemoteAnswer;
 use kv_service::call::{Forwarded, LEADER_WAIT_MAX};
+use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Failure, ListQuery, ListShape, Listed, OperationResult, Outcome, ReadLevel, Reason,
     Record, Request, TransactionResult,
@@ -29,6 +31,8 @@ use kv_service::store::LIST_BYTES_MAX;
 
 /// The pause before a failed request to a cluster is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The pause before a list starts over because slots have moved.
+const MOVE_PAUSE: Duration = Duration::from_millis(5);
 /// The smallest page that a cluster is asked for, unless the client wants fewer items.
 const PAGE_ITEMS_MIN: u32 = 16;
 
@@ -44,20 +48,34 @@ pub async fn list(
     let Ok(_permit) = node.sharding.scatter_permits.try_acquire() else {
         return Err(Failure::without_outcome(Reason::Busy));
     };
-    let mut epochs = node.sharding.epochs();
+    Ok(list_covering_all(node, serving, &query, level, deadline, origin).await?.0)
+}
+
+/// Like [`list`]. Also returns which slots each cluster served.
+async fn list_covering_all(
+    node: &KvNode,
+    serving: &Serving,
+    query: &ListQuery,
+    level: ReadLevel,
+    deadline: Instant,
+    origin: RequestOrigin,
+) -> Result<(Listed, Vec<u64>), Failure> {
+    let (newest_epoch, mut late) = (&AtomicU64::new(0), Reason::Deadline);
     loop {
         let ownership = serving.store.ownership();
-        let scatter = Scatter { node, serving, ownership, query: &query, level, origin, deadline };
+        let scatter = Scatter { node, ownership, query, level, origin, deadline, newest_epoch };
         let listed = tokio::time::timeout_at(deadline.into(), scatter.list()).await;
-        match listed.unwrap_or(Err(Failure::without_outcome(Reason::Deadline))) {
-            Err(Failure { reason: Reason::MapBehind { epoch }, .. }) => {
-                let newer_map = epochs.wait_for(|ours| epoch <= *ours);
-                if !matches!(tokio::time::timeout_at(deadline.into(), newer_map).await, Ok(Ok(_))) {
-                    return Err(Failure::without_outcome(Reason::MapBehind { epoch }));
-                }
-            }
-            result => return result,
+        if let Some(listed) = listed.unwrap_or(Err(Failure::without_outcome(late)))? {
+            return Ok(listed);
         }
+        let epoch = newest_epoch.load(Ordering::Relaxed);
+        let is_behind = serving.store.map_epoch() < Some(epoch);
+        late = if is_behind { Reason::MapBehind { epoch } } else { Reason::Moving };
+        let pause = if is_behind { RETRY_PAUSE } else { MOVE_PAUSE };
+        if deadline <= Instant::now() + 2 * pause {
+            return Err(Failure::without_outcome(late));
+        }
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -66,7 +84,35 @@ pub async fn list(
 /// their keys already.
 pub async fn delete(
     node: &KvNode,
-    request: Request,
+    mut request: Request,
+    deadline: Instant,
+    origin: RequestOrigin,
+) -> Result<(u64, u64), Failure> {
+    let with = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
+    let serving = node.wait_for_raft(deadline).await.map_err(Failure::without_outcome)?;
+    let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
+    let level = ReadLevel::Linearizable;
+    let slots_of_clusters = || list_covering_all(node, serving, &query, level, deadline, origin);
+    let (_, mut before) = slots_of_clusters().await.map_err(with(Outcome::NotApplied))?;
+    let mut sum = 0;
+    loop {
+        let round = delete_in_each_cluster(node, &request, deadline, origin).await;
+        let (deleted, revision) =
+            if sum == 0 { round? } else { round.map_err(with(Outcome::Unknown))? };
+        sum += deleted;
+        let (_, after) = slots_of_clusters().await.map_err(with(Outcome::Unknown))?;
+        if after == before {
+            return Ok((sum, revision));
+        }
+        // Keys may have moved to a cluster that had been asked already. With the retry key, the
+        // clusters would only repeat their answers.
+        (before, request) = (after, request.with_retry_key(None));
+    }
+}
+
+async fn delete_in_each_cluster(
+    node: &KvNode,
+    request: &Request,
     deadline: Instant,
     origin: RequestOrigin,
 ) -> Result<(u64, u64), Failure> {
@@ -77,22 +123,14 @@ pub async fn delete(
     let own = node.ask(request.clone(), deadline, origin).await?;
     let (mut sum, revision) = deleted(&own).ok_or_else(invalid)?;
     let ownership = node.serving().and_then(|serving| serving.store.ownership());
-    for RemoteCluster { id, urls } in ownership.iter().flat_map(|ownership| ownership.others()) {
+    let others: Vec<&Member> = ownership.iter().flat_map(|ownership| ownership.others()).collect();
+    for Member { id, urls, .. } in others {
         let (remote, hops) = (&node.sharding.remote, origin.hops.saturating_add(1));
-        let answer = remote.forward(&id, &urls, &request, deadline, deadline, hops).await;
-        // Fail if that cluster has a newer shard map: the map may list clusters that this loop does
-        // not ask.
-        let ours = node.serving().and_then(|serving| serving.store.map_epoch());
-        if let Some(epoch) = answer.epoch.filter(|epoch| ours < Some(*epoch)) {
-            let (reason, outcome) = (Reason::MapBehind { epoch }, Some(Outcome::Unknown));
-            return Err(Failure { reason, outcome });
-        }
-        match answer.forwarded {
+        match remote.forward(id, urls, request, deadline, deadline, hops).await.forwarded {
             Forwarded::Answered(Ok(answer)) => sum += deleted(&answer).ok_or_else(invalid)?.0,
             Forwarded::Answered(Err(_)) | Forwarded::NothingSent | Forwarded::Broken => {
-                let (reason, outcome) =
-                    (Reason::Unreachable { cluster: id }, Some(Outcome::Unknown));
-                return Err(Failure { reason, outcome });
+                let reason = Reason::Unreachable { cluster: id.clone() };
+                return Err(Failure { reason, outcome: Some(Outcome::Unknown) });
             }
         }
     }
@@ -114,44 +152,54 @@ pub fn deleted(answer: &Answer) -> Option<(u64, u64)> {
 /// The parameters of one list request across all clusters.
 struct Scatter<'a> {
     node: &'a KvNode,
-    serving: &'a Serving,
     /// The slots of this node's cluster, and the shard map; `None` without a shard map.
     ownership: Option<Arc<Ownership>>,
     query: &'a ListQuery,
     level: ReadLevel,
     origin: RequestOrigin,
     deadline: Instant,
+    /// The highest epoch of the shard maps of the clusters that have answered.
+    newest_epoch: &'a AtomicU64,
 }
 
 /// The keys that were fetched from one cluster so far.
 struct ClusterKeys {
     /// The cluster to ask; `None` for this node's own cluster.
-    remote: Option<RemoteCluster>,
+    remote: Option<Member>,
     /// Items that were received but are not in the list yet.
     items: VecDeque<(Bytes, Record)>,
     /// The next page begins after this key, in list order. `None` if there are no more pages.
     next: Option<Bytes>,
     count: u64,
     revision: u64,
+    /// The slots that the first page covered; see [`Listed::slots_digest`].
+    slots_digest: u64,
 }
 
 impl Scatter<'_> {
-    async fn list(&self) -> Result<Listed, Failure> {
+    /// Returns the list and the `slots_digest` of each cluster; `None` if the pages do not cover
+    /// each slot exactly once.
+    async fn list(&self) -> Result<Option<(Listed, Vec<u64>)>, Failure> {
         // `None` stands for this node's own cluster.
         let mut remotes = vec![None];
-        remotes.extend(self.ownership.iter().flat_map(|ownership| ownership.others()).map(Some));
+        remotes.extend(self.ownership.iter().flat_map(|it| it.others()).cloned().map(Some));
         // Ask each cluster for twice its even share of the limit, so that most lists need only one
         // page per cluster.
         let share = (2 * self.query.limit).div_ceil(remotes.len() as u32);
         let limit = share.max(PAGE_ITEMS_MIN).min(self.query.limit);
         let first_pages = remotes.into_iter().map(|remote| self.first_page(remote, limit));
         let mut clusters = try_join_all(first_pages).await?;
+        let digests: Vec<u64> = clusters.iter().map(|cluster| cluster.slots_digest).collect();
+        let all_slots = self.ownership.as_ref().map_or(0, |it| it.digest_of_all_slots());
+        if digests.iter().copied().fold(0, u64::wrapping_add) != all_slots {
+            return Ok(None);
+        }
 
         let (shape, revision) = (self.query.shape, clusters[0].revision);
         let mut listed = Listed { shape, revision, ..Listed::default() };
         if self.query.shape == ListShape::Count {
             listed.count = clusters.iter().map(|cluster| cluster.count).sum();
-            return Ok(listed);
+            return Ok(Some((listed, digests)));
         }
         let mut bytes = 0;
         loop {
@@ -159,7 +207,12 @@ impl Scatter<'_> {
             // clusters.
             for cluster in &mut clusters {
                 if cluster.items.is_empty() && cluster.next.is_some() {
-                    self.next_page(cluster, limit).await?;
+                    let page = self.fetch_page(cluster.remote.as_ref(), cluster.next.take(), limit);
+                    let Listed { items, next, slots_digest, .. } = page.await?;
+                    if slots_digest != cluster.slots_digest {
+                        return Ok(None);
+                    }
+                    (cluster.items, cluster.next) = (items.into(), next);
                 }
             }
             let heads = clusters.iter_mut().filter(|cluster| !cluster.items.is_empty());
@@ -179,36 +232,25 @@ impl Scatter<'_> {
             listed.items.extend(first.items.pop_front());
         }
         listed.count = listed.items.len() as u64;
-        Ok(listed)
+        Ok(Some((listed, digests)))
     }
 
-    async fn first_page(
-        &self,
-        remote: Option<RemoteCluster>,
-        limit: u32,
-    ) -> Result<ClusterKeys, Failure> {
+    async fn first_page(&self, remote: Option<Member>, limit: u32) -> Result<ClusterKeys, Failure> {
         let page = self.fetch_page(remote.as_ref(), self.query.after.clone(), limit).await?;
-        let Listed { items, count, next, revision, .. } = page;
-        Ok(ClusterKeys { remote, items: items.into(), next, count, revision })
-    }
-
-    async fn next_page(&self, cluster: &mut ClusterKeys, limit: u32) -> Result<(), Failure> {
-        let page = self.fetch_page(cluster.remote.as_ref(), cluster.next.take(), limit).await?;
-        cluster.items = page.items.into();
-        cluster.next = page.next;
-        Ok(())
+        let Listed { items, count, next, revision, slots_digest, .. } = page;
+        Ok(ClusterKeys { remote, items: items.into(), next, count, revision, slots_digest })
     }
 
     /// Fetches a page of one cluster, and repeats failed requests for a while.
     async fn fetch_page(
         &self,
-        cluster: Option<&RemoteCluster>,
+        cluster: Option<&Member>,
         after: Option<Bytes>,
         limit: u32,
     ) -> Result<Listed, Failure> {
         let query = ListQuery { after, limit, ..self.query.clone() };
         let request = Request::List { query, revision: None, level: self.level };
-        let Some(RemoteCluster { id, urls }) = cluster else {
+        let Some(Member { id, urls, .. }) = cluster else {
             return listed(self.node.ask(request, self.deadline, self.origin).await);
         };
         let unreachable = || Failure::without_outcome(Reason::Unreachable { cluster: id.clone() });
@@ -218,11 +260,8 @@ impl Scatter<'_> {
             let hops = self.origin.hops.saturating_add(1);
             let deadline = self.deadline;
             let answer = remote.forward(id, urls, &request, deadline, deadline, hops).await;
-            let RemoteAnswer { forwarded, epoch } = answer;
-            let ours = self.serving.store.map_epoch();
-            if let Some(epoch) = epoch.filter(|epoch| ours < Some(*epoch)) {
-                return Err(Failure::without_outcome(Reason::MapBehind { epoch }));
-            }
+            let RemoteAnswer { forwarded, epoch, .. } = answer;
+            self.newest_epoch.fetch_max(epoch.unwrap_or(0), Ordering::Relaxed);
             match forwarded {
                 Forwarded::Answered(Err(failure)) => {
                     return Err(match failure.reason {

@@ -21,9 +21,8 @@ use self::signal::Signal;
 use crate::node::KvNode;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
-use kv_service::store::Compacted;
 use kv_service::store::shared::{Notice, SharedStore};
-use kv_service::watch::Watch;
+use kv_service::watch::{Interruption, Watch};
 
 /// How many changes are processed each time the store is locked.
 const CHANGES_PER_STEP: usize = 1000;
@@ -107,15 +106,16 @@ impl OpenWatch {
     /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other
     /// keys, so it does not matter if those changes were compacted. If more events remain
     /// afterwards, the watch is woken again.
-    pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Compacted> {
+    pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
         // Load `woken_up_to` before calling `wake.take()`. `run` increases it only after waking the
         // watches, so `take` then covers every change up to the loaded revision.
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
         watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
-        let events = watch.read(store).or_else(|compacted| {
+        let events = watch.read(store).or_else(|interruption| {
+            let Interruption::Compacted(_) = interruption else { return Err(interruption) };
             let history =
                 self.node.watches.compacted_history.find(watch.next().revision, self.opened);
-            watch.read_view(&history.ok_or(compacted)?)
+            watch.read_view(&history.ok_or(interruption)?)
         });
         if watch.next().revision <= store.revision() {
             self.wake.raise(0);
@@ -182,6 +182,10 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
             let history = node.watches.compacted_history.find(next.revision, node.started);
             history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
         });
+        // No key changes when slots come or leave, but their watches have to notice it.
+        if next.revision <= store.last_move() {
+            interests.wake_all();
+        }
         match visited {
             Ok(after) if after.revision <= store.revision() => next = after,
             Ok(after) => return after,
@@ -210,6 +214,7 @@ mod tests {
     use crate::quota::Quota;
     use crate::sharding::ShardingState;
     use kv_service::request::{Condition, Request};
+    use kv_service::store::Compacted;
     use kv_service::store::command::Command;
 
     /// The encoded command that removes the changes before revision 3 from the history.
@@ -250,6 +255,9 @@ mod tests {
         // Let the clock advance, so that the next watch is opened after the compaction.
         std::thread::sleep(Duration::from_millis(1));
         let (late, mut watch) = open_watch(b"a");
-        assert_eq!(late.read(&mut watch, &store), Err(Compacted { oldest: 3 }));
+        assert_eq!(
+            late.read(&mut watch, &store),
+            Err(Interruption::Compacted(Compacted { oldest: 3 }))
+        );
     }
 }

@@ -108,6 +108,14 @@ impl Clusters {
         ShardMap::from_json(&response.body).unwrap_or_else(|problem| panic!("{problem}"))
     }
 
+    /// Waits until all running clusters have a map in which the members own this many slots.
+    fn wait_slots(&self, counts: &[usize]) {
+        for name in self.nodes.keys() {
+            let what = format!("the map of {name} gives the members {counts:?} slots");
+            wait_until(&what, || self.shard_map(name).slot_counts() == counts);
+        }
+    }
+
     fn metric(&self, name: &str, family: &str) -> u64 {
         self.get(name, "/metrics").unwrap().metric(family)
     }
@@ -310,7 +318,7 @@ fn a_list_over_all_clusters_fails_while_one_of_them_has_no_map() {
 
 #[test]
 fn invalid_maps_are_refused_and_the_old_one_stays() {
-    let mut clusters = Clusters::start(&["a", "b"]);
+    let clusters = Clusters::start(&["a", "b"]);
     let before = clusters.shard_map("a");
     let good = clusters.short_map(2, &["a", "b"]);
     let short = |change: &dyn Fn(&mut Value)| {
@@ -338,7 +346,7 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
         (short(&|map| map["epoch"] = json!(1)), 200, ""),
         (short(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))), 409, "has epoch 1 too"),
         (short(&|map| map["name"] = json!("other")), 409, "cannot replace"),
-        (short(&|map| map["members"] = json!([{"id": "b"}])), 409, "is not a member"),
+        (short(&|map| map["members"] = json!([{"id": "b"}])), 409, "Cluster a still owns slots"),
         (short(&|map| map["carp"] = json!(3)), 400, "format 3"),
         ("[".repeat(1 << 20), 400, "not a shard map in JSON"),
         ("\0".repeat(1 << 20), 400, "not a shard map in JSON"),
@@ -353,42 +361,30 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
         assert!(has_reason && text.len() < 1000, "{why}: {text}");
         assert_eq!(clusters.shard_map("a"), before, "{why}");
     }
+}
 
-    // A map that moves non-empty slots to another cluster is refused, and the error gives the
-    // number of keys in those slots.
-    let drained = {
-        let mut map = before.clone();
-        map.apply_plan(&before.plan(Change::Drain(id("a"))).unwrap()).unwrap();
+/// A map that gives slots to another cluster sets only their targets. They then move with their
+/// keys, whether the map comes in a request or from the file of the coordinator.
+#[test]
+fn a_map_with_other_owners_makes_slots_move() {
+    let mut clusters = Clusters::start(&["a", "b"]);
+    let of_a = path(&key_of(&clusters.shard_map("a"), "a"));
+    assert_eq!(clusters.call("b", &Request::put(&of_a, b"v")).status, 201);
+    let changed = |mut map: ShardMap, change| {
+        map.apply_plan(&map.plan(change).unwrap()).unwrap();
         map.to_json()
     };
-    let of_a = path(&key_of(&before, "a"));
-    assert_eq!(clusters.call("b", &Request::put(&of_a, b"v")).status, 201);
-    let refused = assert_problem(&clusters.put_map("a", &drained), 409, "map-refused");
-    assert!(refused["detail"].as_str().unwrap().contains("holds 1 key "), "{refused}");
-
-    let refused = assert_problem(&clusters.put_map("b", &drained), 409, "map-refused");
-    assert!(refused["detail"].as_str().unwrap().starts_with("Cluster a refuses"), "{refused}");
-
-    // A node that loads a map from a file does not ask the other clusters first. So `b` accepts
-    // that map, and `a` keeps the old map. `b` forwards requests for the slots that `a` has not
-    // released.
-    fs::write(&clusters.map_file, &drained).unwrap();
-    clusters.stop("b");
-    clusters.start_node("b");
-    clusters.wait_epoch("b", 2);
-    let log = &clusters.nodes["a"];
-    log.wait_log("is refused, the old one stays: this cluster still holds 1 key ");
-    assert_eq!(clusters.epoch("a"), Some(1));
-    assert_eq!(clusters.get("b", &of_a).unwrap().text(), "v");
-    let write = clusters.call("b", &Request::put(&of_a, b"w").with(&["Carp-Epoch: 2"]));
-    assert_eq!(write.status, 200, "{}", write.text());
-    assert_eq!(clusters.metric("b", "kv_carp_slots_importing"), before.slot_counts()[0] as u64);
-    // When the key is deleted, `a` accepts the map and releases its slots, and `b` serves them.
-    assert_eq!(clusters.call("b", &Request::new("DELETE", &of_a)).status, 200);
-    clusters.wait_epoch("a", 2);
-    wait_until("b serves all slots", || clusters.metric("b", "kv_carp_slots_serving") == 16384);
-    assert_eq!(clusters.call("a", &Request::put(&of_a, b"v")).status, 201);
+    let drained = changed(clusters.shard_map("a"), Change::Drain(id("a")));
+    assert_eq!(clusters.put_map("b", &drained).json()["slots_left"], 8192);
+    clusters.wait_slots(&[0, 16384]);
     assert_eq!(clusters.get("b", "/kv?count").unwrap().json()["count"], 1);
+
+    let back = changed(clusters.shard_map("a"), Change::Weight(id("a"), 1));
+    fs::write(&clusters.map_file, back).unwrap();
+    clusters.stop("a");
+    clusters.start_node("a");
+    clusters.wait_slots(&[8192, 8192]);
+    assert_eq!(clusters.get("a", &of_a).unwrap().text(), "v");
 }
 
 #[test]
@@ -405,23 +401,21 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     }
     let first = clusters.short_map(1, &["a", "b"]).to_string();
     for name in ["a", "b"] {
-        assert_eq!(clusters.put_map(name, &first).json(), json!({"epoch": 1, "changed": true}));
+        let installed = json!({"epoch": 1, "changed": true, "slots_left": 0});
+        assert_eq!(clusters.put_map(name, &first).json(), installed);
     }
-    assert_eq!(clusters.put_map("a", &first).json(), json!({"epoch": 1, "changed": false}));
+    assert_eq!(clusters.put_map("a", &first).json()["changed"], false);
 
     // Install a map with one more member in one cluster. The map spreads to the other clusters, and
-    // the new member serves its slots once the old owners have released them.
+    // the new member gets its share of the slots.
     let second = clusters.short_map(2, &["a", "b", "c"]).to_string();
     assert_eq!(clusters.put_map("a", &second).json()["epoch"], 2);
-    let table = clusters.shard_map("a").to_json();
-    clusters.wait_epoch("b", 2);
-    assert_eq!(clusters.put_map("c", &table).status, 200);
-    wait_until("c serves its share", || clusters.metric("c", "kv_carp_slots_serving") == 5461);
+    clusters.wait_slots(&[5462, 5461, 5461]);
     let map = clusters.shard_map("c");
-    let of_c = path(&key_of(&map, "c"));
+    let (of_c, epoch) = (path(&key_of(&map, "c")), map.epoch().0);
     assert_eq!(clusters.call("a", &Request::put(&of_c, b"v")).status, 201);
     let check = clusters.call("b", &Request::post("/carp/check", b"")).json();
-    assert_eq!((&check["agree"], &check["epoch"]), (&json!(true), &json!(2)), "{check}");
+    assert_eq!((&check["agree"], &check["epoch"]), (&json!(true), &json!(epoch)), "{check}");
 
     clusters.stop("c");
     let check = clusters.call("b", &Request::post("/carp/check", b"")).json();
@@ -430,19 +424,19 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     assert_eq!((&stopped["id"], &stopped["state"]), (&json!("c"), &json!("unknown")), "{check}");
     assert!(stopped["error"].is_string(), "{check}");
     clusters.start_node("c");
-    clusters.wait_epoch("c", 2);
+    clusters.wait_epoch("c", epoch);
     assert_eq!(clusters.shard_map("c"), map);
     assert_eq!(clusters.get("b", &of_c).unwrap().text(), "v");
     // The map is also in snapshots.
     assert_eq!(clusters.call("c", &Request::post("/cluster/snapshot", b"")).status, 200);
     clusters.stop("c");
     clusters.start_node("c");
-    clusters.wait_epoch("c", 2);
+    clusters.wait_epoch("c", epoch);
     assert_eq!(clusters.get("c", &of_c).unwrap().text(), "v");
     let status = clusters.get("c", "/cluster/status").unwrap().json();
-    assert_eq!((&status["cluster_name"], &status["carp_epoch"]), (&json!("c"), &json!(2)));
+    assert_eq!((&status["cluster_name"], &status["carp_epoch"]), (&json!("c"), &json!(epoch)));
     let config = clusters.get("c", "/config").unwrap().json();
-    assert_eq!((&config["cluster_name"], &config["carp_epoch"]), (&json!("c"), &json!(2)));
+    assert_eq!((&config["cluster_name"], &config["carp_epoch"]), (&json!("c"), &json!(epoch)));
 }
 
 #[test]
@@ -467,8 +461,7 @@ fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
     fs::write(&clusters.map_file, clusters.short_map(1, &["a", "b"]).to_string()).unwrap();
     clusters.stop("b");
     clusters.start_node("b");
-    clusters.nodes["b"].wait_log("a shard map of epoch 1 cannot replace one of epoch 2");
-    assert_eq!(clusters.epoch("b"), Some(2));
+    clusters.wait_epoch("b", 2);
 
     // With an invalid map file, the node does not start.
     for (file, why) in [
@@ -492,7 +485,7 @@ fn the_map_can_be_read_in_several_formats() {
     let full = clusters.get("a", "/carp").unwrap();
     assert!(full.body.len() <= 64 << 10, "{}", full.body.len());
     assert_eq!(full.header("etag"), "\"1\"");
-    assert_eq!((full.header("carp-cluster"), full.header("carp-released")), ("a", "1"));
+    assert_eq!(full.header("carp-cluster"), "a");
     let unchanged = clusters.call("a", &Request::get("/carp").with(&["If-None-Match: \"1\""]));
     assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
     let waited = clusters.get("a", "/carp?wait=1&timeout=200ms").unwrap();
@@ -505,24 +498,27 @@ fn the_map_can_be_read_in_several_formats() {
         crate::support::http::send_once(port, &Request::get("/carp?wait=1&timeout=100s"))
     });
     let mut second = clusters.short_map(2, &["a", "b"]);
-    second["members"][0]["weight"] = json!(3);
+    // So few slots move that the node still has the first map afterwards.
+    second["members"][0]["weight"] = json!(33);
+    second["members"][1]["weight"] = json!(31);
     assert_eq!(clusters.put_map("a", &second.to_string()).status, 200);
     let polled = poll.join().unwrap().unwrap();
     let after = ShardMap::from_json(&polled.body).unwrap();
-    assert_eq!((polled.status, after.epoch().0, after.slot_counts()[0]), (200, 2, 12288));
+    assert!(polled.status == 200 && map.epoch() < after.epoch());
+    clusters.wait_slots(&[8448, 7936]);
+    let after = clusters.shard_map("a");
+    let epoch = after.epoch().0;
 
     let changed = clusters.get("a", "/carp?since=1").unwrap().json();
     assert_eq!(changed["changes"].as_array().unwrap().len(), map.diff(&after).len());
-    assert!(clusters.get("a", "/carp?since=77").unwrap().json()["slot_owners"].is_string());
+    assert!(clusters.get("a", "/carp?since=7777").unwrap().json()["slot_owners"].is_string());
     let ranges = clusters.get("a", "/carp?format=ranges").unwrap().json();
-    assert_eq!(ranges["members"][0]["slots"], 12288);
+    assert_eq!(ranges["members"][0]["slots"], 8448);
     assert!(ranges["members"][0]["ranges"].as_str().unwrap().contains('-'));
     let table = clusters.get("a", "/carp.txt").unwrap();
     let text = table.text();
-    assert!(
-        text.starts_with("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: 2\r\n"),
-        "{text}"
-    );
+    let head = format!("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: {epoch}\r\n");
+    assert!(text.starts_with(&head), "{text}");
     carp::draft::MembershipTable::parse(text.as_bytes()).expect("a table as in the draft");
 
     let route = clusters.get("b", "/carp/route?key=%7Buser:7%7D/name").unwrap().json();
@@ -548,11 +544,11 @@ fn the_map_can_be_read_in_several_formats() {
         clusters.call("a", &Request::post("/carp/plan", body.as_bytes()))
     };
     let planned = plan(json!({"add": {"id": "c", "urls": ["http://127.0.0.1:9"]}})).json();
-    assert_eq!((&planned["moved"], &planned["epoch_after"]), (&json!(3277), &json!(3)));
+    assert_eq!((&planned["moved"], &planned["epoch_after"]), (&json!(252), &json!(epoch + 1)));
     assert!(ShardMap::from_json(planned["map"].to_string().as_bytes()).is_ok());
     assert_problem(&plan(json!({"drain": "z"})), 409, "plan");
     assert_problem(&plan(json!({"drain": "a b"})), 400, "invalid");
-    assert_eq!(clusters.epoch("a"), Some(2), "a plan must not change the map");
+    assert_eq!(clusters.epoch("a"), Some(epoch), "a plan must not change the map");
 }
 
 /// In a cluster of three, every node forwards requests and accepts maps, not only the leader.

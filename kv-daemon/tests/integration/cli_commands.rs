@@ -235,7 +235,12 @@ fn a_closed_pipe_changes_neither_what_is_done_nor_the_exit_code() {
     let gone = closed_port().to_string();
     let plan = ["-s", &server, "carp", "plan", "add", "b", "--url", &gone, "--out", next];
     assert_eq!(kv_into_closed_pipe(&plan), Some(0));
-    assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "apply", next]), Some(8));
+    assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "apply", next]), Some(1));
+    let urls = [&server, &gone].map(|address| format!("http://{address}"));
+    let members = json!([{ "id": "a", "urls": urls }]);
+    let with_dead_node = json!({ "carp": 2, "name": "kv", "epoch": 2, "members": members });
+    std::fs::write(map, with_dead_node.to_string()).unwrap();
+    assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "apply", map]), Some(0));
     assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "check"]), Some(8));
     assert_eq!(kv_into_closed_pipe(&["-s", &server, "health"]), Some(8));
 }
@@ -303,7 +308,7 @@ fn a_shard_map_is_created_shown_and_planned_without_servers() {
     std::fs::write(file, &new.out).unwrap();
 
     let show = kv(&["carp", "show", "--map", file]);
-    let wanted = "a\t1\tactive\t8192\t50.00%\thttp://127.0.0.1:1,http://127.0.0.1:2\n";
+    let wanted = "a\t1\tactive\t8192\t50.00%\t8192\thttp://127.0.0.1:1,http://127.0.0.1:2\n";
     assert!(show.text().starts_with(wanted), "{show:?}");
 
     assert_eq!(kv_with_stdin(&["carp", "show", "--map", "-"], &new.out).text(), show.text());
@@ -321,7 +326,7 @@ fn a_shard_map_is_created_shown_and_planned_without_servers() {
     let json = kv(&[&add[..], &["--map", file, "--format", "json"]].concat()).json();
     assert_eq!((&json["moved"], &json["epoch_after"]), (&json!(8192), &json!(2)));
     let after = kv(&["carp", "show", "--map", next]);
-    assert!(after.text().contains("c\t2\tactive\t8192\t50.00%"), "{after:?}");
+    assert!(after.text().contains("c\t2\tactive\t0\t0.00%\t8192"), "{after:?}");
 
     let drain = kv(&["carp", "plan", "drain", "a", "--map", file, "--format", "table"]);
     assert!(
@@ -358,13 +363,13 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     let again = at_a(&["carp", "apply", &first, "--yes", "--format", "json"]).json();
     assert_eq!((&again["epoch"], &again["changed"]), (&json!(1), &json!(false)));
 
-    // A new member also gets the map, because it has no other cluster to fetch it from.
+    assert_eq!(at_a(&["put", "color", "blue"]).code, Some(0));
     let url = format!("http://{b}");
     at_a(&["carp", "plan", "add", "b", "--url", &url, "--out", &second]);
     let grown = at_a(&["carp", "apply", &second]);
     assert_eq!(grown.code, Some(0), "{grown:?}");
     assert!(grown.text().contains("b\t1\tactive\t0\t8192\t+8192"), "{grown:?}");
-    assert!(grown.err.contains("8192 of 16384 slots move; epoch 1 becomes 2"), "{grown:?}");
+    assert!(grown.err.contains("8192 of 16384 slots move (50.00%)"), "{grown:?}");
     assert_eq!(at_a(&["carp", "check"]).code, Some(0));
 
     // Refused maps change nothing.
@@ -376,36 +381,20 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     let other = path("other.json");
     std::fs::write(&other, r#"{"carp":2,"name":"other","members":[{"id":"a"}]}"#).unwrap();
     refused(&other, "cannot replace");
-    std::fs::write(&other, r#"{"carp":2,"name":"kv","epoch":3,"members":[]}"#).unwrap();
+    std::fs::write(&other, r#"{"carp":2,"name":"kv","epoch":999,"members":[]}"#).unwrap();
     refused(&other, "no members");
     std::fs::write(&other, "junk").unwrap();
     refused(&other, "not a shard map in JSON");
     refused("no/such/file", "No such file");
-    let route = |key: &String| {
-        at_a(&["carp", "route", key, "--format", "json"]).json()["routes"][0]["owner"].clone()
-    };
-    let key_of_a = (0..).map(|n| format!("key{n}")).find(|key| route(key) == "a").unwrap();
-    assert_eq!(at_a(&["put", &key_of_a, "v"]).code, Some(0));
-    at_a(&["carp", "plan", "drain", "a", "--out", &other]);
-    refused(&other, "holds 1 key ");
-
-    // `a` first asks `b`, which refuses the map: the key that `b` still holds would become
-    // unreachable through other clusters.
-    let key_of_b = (0..).map(|n| format!("key{n}")).find(|key| route(key) == "b").unwrap();
-    assert_eq!(at_a(&["put", &key_of_b, "v"]).code, Some(0));
-    at_a(&["carp", "plan", "drain", "b", "--out", &other]);
-    refused(&other, "Cluster b refuses this map: This cluster still holds 1 key ");
-    assert_eq!(at_a(&["delete", &key_of_b]).code, Some(0));
+    let epoch = || at_a(&["carp", "show", "--format", "json"]).json()["epoch"].clone();
+    let before = epoch();
     at_a(&["carp", "plan", "add", "c", "--url", &url, "--out", &other]);
-    refused(&other, "The URLs of cluster c belong to cluster b.");
-    assert!(at_a(&["carp", "show"]).err.contains("epoch 2"));
-
-    // A new member that cannot be reached is named.
+    refused(&other, "c cannot be added");
     let gone = format!("http://{}", closed_port());
     at_a(&["carp", "plan", "add", "c", "--url", &gone, "--out", &other]);
-    let partial = at_a(&["--timeout", "1s", "carp", "apply", &other]);
-    assert_eq!(partial.code, Some(8), "{partial:?}");
-    assert!(partial.err.contains("c: ") && partial.err.contains(&gone), "{partial:?}");
+    refused(&other, "c cannot be added");
+    assert_eq!(epoch(), before);
+    assert_eq!(at_a(&["get", "color"]).text().trim(), "blue");
 }
 
 /// `kv carp draft` implements the CARP Internet-Draft. This test checks the published example

@@ -11,6 +11,7 @@ use crate::support::http::Connection;
 use carp::{Change, Epoch, Member, MemberId, Moved, ShardMap, Slot, SlotBits};
 use kv_client::pool::Call;
 use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
+use kv_service::key_range::KeyRange;
 use serde_json::json;
 
 fn client(servers: &[String]) -> Client {
@@ -269,26 +270,95 @@ async fn a_redirect_is_followed_and_remembered() {
     assert_eq!((a.requests(&path).len(), b.requests(&path).len()), (1, 2));
 }
 
-#[tokio::test]
-async fn two_redirects_are_followed_and_no_more() {
-    let a = FakeServer::start(|request, _| {
+/// A server that has a map of two clusters, which are both at its own URL. `react` answers the
+/// requests for keys; it gets a function that makes a redirect with a slot epoch.
+fn redirecting_to_itself(
+    react: impl Fn(usize, &dyn Fn(u32) -> Reaction) -> Reaction + Send + Sync + 'static,
+) -> FakeServer {
+    FakeServer::start(move |request, earlier| {
         let me = format!("http://{}", request.header("host"));
+        let (map, _) = map_of_two(&me, &me);
+        let (slot, epoch) = (map.slot(b"k"), Epoch(1));
+        let moved = |slot_epoch| {
+            redirect(&Moved { slot, owner: id("b"), slot_epoch, epoch, urls: vec![me.clone()] })
+        };
         match request.path() {
-            "/carp" => answer(200, map_of_two(&me, &me).0.to_json()),
-            // Always the same redirect, which never contains a newer epoch.
-            _ => redirect(&Moved {
-                slot: Slot(1),
-                owner: id("b"),
-                slot_epoch: 1,
-                epoch: Epoch(1),
-                urls: vec!["http://127.0.0.1:1".to_owned()],
-            }),
+            "/carp" => answer(200, map.to_json()),
+            _ => react(earlier, &moved),
         }
+    })
+}
+
+#[tokio::test]
+async fn a_write_follows_a_slot_that_moves_again_and_again() {
+    let server = redirecting_to_itself(|earlier, moved| match earlier {
+        0..10 => moved(earlier as u32 + 2),
+        // A node that lags behind points back to an earlier owner.
+        10 => moved(3),
+        11 => problem(503, "moving", Some("not_applied")),
+        _ => put_answer(),
     });
-    let error = client(&[a.url()]).put(b"k", "v", Precondition::Always).await.unwrap_err();
+    client(&[server.url()]).put(b"k", "v", Precondition::Always).await.unwrap();
+    assert_eq!(server.requests("/kv/k").len(), 13);
+}
+
+#[tokio::test]
+async fn outdated_redirects_are_retried_with_pauses_until_the_timeout() {
+    let server = redirecting_to_itself(|_, moved| moved(1));
+    let timeout = Duration::from_secs(1);
+    let client = Client::new(Settings { timeout, ..client(&[server.url()]).settings().clone() });
+    let error = client.put(b"k", "v", Precondition::Always).await.unwrap_err();
     assert!(matches!(error, Error::NotApplied(_)), "{error:?}");
-    assert_eq!(a.requests("/kv/k").len(), 3);
-    assert_eq!(a.requests("/carp").len(), 3, "the map must be fetched after each redirect");
+    assert!(server.requests("/kv/k").len() < 10);
+}
+
+/// The answers that are kept for retries move with their slot.
+#[tokio::test]
+async fn a_write_with_unknown_outcome_is_repeated_at_the_new_owner() {
+    let server = redirecting_to_itself(|earlier, moved| match earlier {
+        0 => Reaction::Close,
+        1 => moved(2),
+        _ => put_answer(),
+    });
+    let settings = Settings { repeat_writes: true, ..client(&[server.url()]).settings().clone() };
+    Client::new(settings).put(b"k", "v", Precondition::Always).await.unwrap();
+    let requests = server.requests("/kv/k");
+    assert_ne!(requests[0].header("idempotency-key"), "");
+    assert_eq!(requests[0].header("idempotency-key"), requests[2].header("idempotency-key"));
+}
+
+#[tokio::test]
+async fn a_watch_continues_at_the_new_owner_even_if_that_points_back_at_first() {
+    let moved = |slot_epoch, url: &str| {
+        let urls = vec![url.to_owned()];
+        Moved { slot: Slot(1), owner: id("b"), slot_epoch, epoch: Epoch(1), urls }
+    };
+    let new = FakeServer::start(move |_, earlier| match earlier {
+        0 => redirect(&moved(1, "http://127.0.0.1:1")),
+        _ => answer(200, "id: 12.0\nevent: delete\ndata: {\"key\":\"k\",\"revision\":12}\n\n"),
+    });
+    let last_event = format!("id: 8\nevent: moved\ndata: {}\n\n", moved(2, &new.url()).to_json());
+    let old = FakeServer::start(move |_, _| answer(200, last_event.clone()));
+    let options = WatchOptions { range: KeyRange::of_key(b"k"), ..WatchOptions::default() };
+    let mut watcher = client_without_map(&[old.url()]).watch(options).await;
+    assert_eq!(watcher.next().await.unwrap().unwrap().id.revision, 12);
+    assert_eq!(old.requests("/watch").len(), 1);
+    assert!(new.requests("/watch")[..2].iter().all(|it| it.header("last-event-id") == "8"));
+}
+
+/// A server that lags behind must not hide the newer map of another one.
+#[tokio::test]
+async fn a_server_with_an_older_map_is_skipped() {
+    let map = |epoch: u64| {
+        json!({ "carp": 2, "name": "kv", "epoch": epoch, "members": [{ "id": "a" }] }).to_string()
+    };
+    let map = move |epoch| ShardMap::create_from_json(map(epoch).as_bytes()).unwrap().to_json();
+    let lagging = FakeServer::start(move |_, earlier| answer(200, map([2, 1][earlier.min(1)])));
+    let other = FakeServer::start(move |_, earlier| answer(200, map([3, 1][earlier.min(1)])));
+    let client = client(&[lagging.url(), other.url()]);
+    for epoch in [2, 3, 3] {
+        assert_eq!(client.shard_map().await.unwrap().unwrap().epoch(), Epoch(epoch));
+    }
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@
 //!   `cargo build` does nothing. `kv` is in the `PATH`. Ports 8001 to 8009 are replaced by free
 //!   ports, which are the same for the whole page.
 //! - ```` ```console ```` is not run. A comment in the line before the block gives the reason.
+//!
+//! `PAGE=carp.md cargo test -p kv-daemon --test integration the_docs` runs only that page.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -57,11 +59,13 @@ fn the_readme_is_correct() {
 
 #[test]
 fn the_docs_are_correct() {
-    for page in pages() {
-        if page != root().join("README.md") {
-            run_page(&page);
-        }
+    let mut pages = pages();
+    pages.retain(|page| *page != root().join("README.md"));
+    if let Some(only) = std::env::var_os("PAGE") {
+        pages.retain(|page| page.ends_with(&only));
     }
+    assert!(!pages.is_empty(), "there is no such page");
+    pages.iter().for_each(|page| run_page(page));
 }
 
 #[test]

@@ -71,6 +71,14 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/carp/stats", "r"),
     ("POST", "/carp/plan", "a"),
     ("POST", "/carp/check", "a"),
+    ("POST", "/carp/members", "a"),
+    ("PATCH", "/carp/members/x", "a"),
+    ("DELETE", "/carp/members/x", "a"),
+    ("GET", "/carp/moves", "r"),
+    ("POST", "/carp/moves/pause", "a"),
+    ("POST", "/carp/moves/resume", "a"),
+    ("POST", "/carp/moves/cancel", "a"),
+    ("PUT", "/carp/limit", "a"),
     ("POST", "/carp/ask", "n"),
 ];
 

@@ -5,6 +5,7 @@
 
 pub mod observed;
 pub mod simple;
+pub mod task;
 
 use std::fmt;
 
@@ -15,7 +16,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, Term, Time};
 use twox_hash::XxHash64;
 
-use crate::plan::{ClientOp, Cluster, Plan};
+use self::task::Task;
+use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, Plan};
 
 /// Numbers the operations of all clients in the order in which they began, from 0 without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -119,9 +121,30 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn assign_keys(_plan: &Plan, _cluster: Cluster) -> Option<Self::Request> {
         None
     }
-    /// The number of a key that this cluster owns.
-    fn key_of(_plan: &Plan, _cluster: Cluster) -> u16 {
-        0
+    /// The number of a key that the cluster with this state serves; `None` if it serves no key.
+    fn served_key(_state: &Self::State) -> Option<u16> {
+        Some(0)
+    }
+    /// The tasks of a new leader in a plan with several clusters. `state` is its state machine.
+    fn leader_tasks(_state: &Self::State, _plan: &Plan) -> Vec<Box<dyn Task<Self>>> {
+        Vec::new()
+    }
+    /// The task of an operator who changes which cluster owns which keys. `None` if keys do not
+    /// move.
+    fn operator_task(_plan: &Plan, _change: MapChange) -> Option<Box<dyn Task<Self>>> {
+        None
+    }
+    /// If this state shows a move at this step: the cluster that has this role in the move.
+    fn cluster_in_move(_state: &Self::State, _step: MoveStep, _role: MoveRole) -> Option<Cluster> {
+        None
+    }
+    /// Checks that no keys are left to move. `states` has the state of each cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of what is left.
+    fn check_moves_ended(_states: &[&Self::State]) -> Result<(), String> {
+        Ok(())
     }
     /// Encodes and decodes a request, as happens when a node forwards it.
     fn reencode_request(request: Self::Request) -> Self::Request {
@@ -178,6 +201,10 @@ pub trait Call<A: App> {
         state: &A::State,
         input: CallInput<A>,
     ) -> CallStep<A>;
+    /// Whether the request has had to wait because its key was moving to another cluster.
+    fn was_held(&self) -> bool {
+        false
+    }
     /// The answer to a read, from the state of this node; `None` if another cluster owns the key.
     fn read(&self, now: Time, state: &A::State) -> Option<A::Answer>;
 }

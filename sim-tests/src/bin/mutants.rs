@@ -29,6 +29,9 @@ struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
+    /// Skips the seeds whose plans have only one cluster. They still count.
+    #[arg(long)]
+    several_clusters: bool,
 }
 
 fn main() -> ExitCode {
@@ -138,6 +141,7 @@ fn run_mutant(
             .args(["--seeds", &seeds.to_string(), "--seconds", &seconds.to_string()])
             .args(["--from", &from.to_string(), "--failures", "1", "--out"])
             .arg(work.join("plans"))
+            .args(args.several_clusters.then_some("--several-clusters"))
             .output()?;
         let output = String::from_utf8_lossy(&output.stdout);
         let run = output.split(" seeds from ").next().unwrap_or_default();

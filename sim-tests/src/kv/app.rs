@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{Member, MemberId, ShardMap, SlotBits};
 use kv_service::call::{self, Forwarded, Limits, Phase, Step, View};
 use kv_service::codec;
 use kv_service::key_range::KeyRange;
@@ -18,8 +17,11 @@ use kv_service::upkeep::Upkeep;
 use raft_core::types::{Index, Term, Time};
 use twox_hash::XxHash64;
 
+use super::sharding::{self, member_id, shard_map};
+use super::tasks;
+use crate::app::task::Task;
 use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, state_digest};
-use crate::plan::{ClientOp, Cluster, Machine, OpKind, Plan};
+use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan};
 
 /// The key-value service.
 #[derive(Clone, Copy, Debug)]
@@ -120,7 +122,8 @@ impl App for Kv {
             Reply::WrongCluster(_) => 4,
             Reply::MapSet { epoch, changed } => mix(mix(5, epoch.0), u64::from(*changed)),
             Reply::MapRefused(_) => 6,
-            Reply::HandoffsCompleted { changed } => mix(7, u64::from(*changed)),
+            Reply::Import { changed } => mix(7, u64::from(*changed)),
+            Reply::Export(state) => XxHash64::oneshot(18, format!("{state:?}").as_bytes()),
             Reply::Granted { id, ttl_ms } => mix(mix(9, *id), *ttl_ms),
             Reply::LeasesEnded { deleted, revision } => mix(mix(10, *deleted), *revision),
             Reply::NoLease { id } => mix(11, *id),
@@ -140,7 +143,10 @@ impl App for Kv {
     fn due(state: &SharedStore, plan: &Plan, now: Time, term: Term, applied: Index) -> Vec<Bytes> {
         // Room for about 10 to 600 changes.
         let history_bytes_max = 2_000 << (plan.seed % 7);
-        let upkeep = Upkeep { history_bytes_max, answers_kept_for: answers_kept_for(plan) };
+        // Long enough for the last steps of a move on the slowest links after the faults.
+        let frozen_max = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
+        let answers_kept_for = answers_kept_for(plan);
+        let upkeep = Upkeep { history_bytes_max, answers_kept_for, frozen_max };
         upkeep.due(state, || now, term, applied)
     }
 
@@ -176,10 +182,25 @@ impl App for Kv {
         Some(Request::SetMap { cluster: member_id(cluster), text })
     }
 
-    fn key_of(plan: &Plan, cluster: Cluster) -> u16 {
-        let map = shard_map(plan);
-        let owns = |key: &u16| owner(&map, &key_name(*key)) == cluster;
-        (0..u16::MAX).find(owns).expect("each cluster owns some keys")
+    fn served_key(state: &SharedStore) -> Option<u16> {
+        let ownership = state.ownership().filter(|ownership| 0 < ownership.slots_serving())?;
+        (0..u16::MAX).find(|key| ownership.serves(&key_name(*key)))
+    }
+
+    fn leader_tasks(state: &SharedStore, plan: &Plan) -> Vec<Box<dyn Task<Kv>>> {
+        tasks::of_leader(state, plan)
+    }
+
+    fn operator_task(plan: &Plan, change: MapChange) -> Option<Box<dyn Task<Kv>>> {
+        Some(tasks::of_operator(plan, change))
+    }
+
+    fn cluster_in_move(state: &SharedStore, step: MoveStep, role: MoveRole) -> Option<Cluster> {
+        sharding::cluster_in_move(&state.view(), step, role)
+    }
+
+    fn check_moves_ended(states: &[&SharedStore]) -> Result<(), String> {
+        sharding::check_moves_ended(&Vec::from_iter(states.iter().map(|state| state.view())))
     }
 
     fn reencode_request(request: Request) -> Request {
@@ -198,7 +219,7 @@ impl App for Kv {
 /// A client makes four attempts. Each takes up to 8.5 s, plus the time of six syncs on a slow disk.
 /// The last attempt may arrive while a process is paused for 30 s, and the leader's clock may run
 /// 10 % too fast.
-fn answers_kept_for(plan: &Plan) -> Duration {
+pub(super) fn answers_kept_for(plan: &Plan) -> Duration {
     Duration::from_secs(75) + plan.disk.sync_max * 30
 }
 
@@ -255,9 +276,10 @@ fn transaction(
 
 /// A request about one of a few leases, or a write of a key that expires. No other requests use
 /// these keys, because the checker in `black_box.rs` does not know that keys can expire. The hash
-/// tag `{t}` puts all these keys in the same cluster.
+/// tag `{t}` puts all these keys in the same slot. Keys from 64 on have the tag `{u}` instead.
 fn lease_request(op: &ClientOp, value: Bytes) -> Request {
-    let key = Bytes::from(format!("{{t}}{}", op.key % 8));
+    let tag = if op.key < 64 { "{t}" } else { "{u}" };
+    let key = Bytes::from(format!("{tag}{}", op.key % 8));
     let id = u64::from(op.key % 4) + 1;
     let ttl_ms = 1000 + u64::from(op.size % 64) * 50;
     let action = match op.size % 8 {
@@ -272,7 +294,7 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
                 6 => Expiry::After { ttl_ms },
                 _ => Expiry::WithLease { id },
             };
-            let range = KeyRange::with_prefix(b"{t}");
+            let range = KeyRange::with_prefix(tag.as_bytes());
             let list = ListQuery { range, limit: 10, ..ListQuery::default() };
             let mut then = vec![Operation::Put { key: key.clone(), value }];
             // A put without `Expire` detaches the key from its lease.
@@ -310,38 +332,12 @@ fn last_revision(last: &KvResult) -> Option<u64> {
     }
 }
 
-/// The shard map of a plan: it defines which cluster owns which keys.
-pub(super) fn shard_map(plan: &Plan) -> ShardMap {
-    let url = |machine: Machine| format!("http://{}", machine.address());
-    let member =
-        |cluster| Member::new(member_id(cluster), plan.machines_of(cluster).map(url).collect());
-    let slots = SlotBits::new(6).expect("64 slots are enough for the few keys of a plan");
-    ShardMap::with_members(
-        "simulated",
-        slots,
-        plan.seed & 0xffff,
-        plan.clusters().map(member).collect(),
-    )
-    .expect("the members are valid")
-}
-
-/// The cluster that owns the key.
-pub(super) fn owner(map: &ShardMap, key: &[u8]) -> Cluster {
-    let owner = map.owner(map.slot(key)).expect("every slot has an owner");
-    let place = map.members().iter().position(|it| it.id == owner.id);
-    Cluster(place.expect("the owner is a member") as u8)
-}
-
-fn member_id(cluster: Cluster) -> MemberId {
-    MemberId::new(cluster.to_string()).expect("a cluster's name is a valid member id")
-}
-
 /// Adapts the daemon's request handling (`kv_service::call::Call`) to the simulation.
 pub struct KvCall(call::Call);
 
 impl Call<Kv> for KvCall {
     fn new(request: Request, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
-        // The map of a plan never changes: its epoch is 1.
+        // The client has only the first map, so it is redirected whenever the node knows better.
         let client_epoch = follows_redirects.then_some(1);
         let call = call::Call::new(request, deadline, hops, Limits::default());
         KvCall(call.with_client_epoch(client_epoch))
@@ -383,6 +379,10 @@ impl Call<Kv> for KvCall {
             Step::WaitForLeader { until } => CallStep::WaitForLeader { until },
             Step::Answer(answer) => CallStep::End(answer),
         }
+    }
+
+    fn was_held(&self) -> bool {
+        self.0.has_waited_for_move()
     }
 
     fn read(&self, now: Time, state: &SharedStore) -> Option<KvResult> {
@@ -429,14 +429,8 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_map_gives_each_cluster_keys_and_fits_into_an_entry() {
-        let plan = Plan { clusters: 3, ..Plan::default() };
+    fn a_shard_map_fits_into_the_smallest_entry() {
+        let plan = Plan { clusters: 4, ..Plan::default() };
         assert!(shard_map(&plan).to_json().len() < 7 << 10);
-        let keys: Vec<u16> = plan.clusters().map(|it| Kv::key_of(&plan, it)).collect();
-        assert!(keys.iter().all(|key| *key < 20), "{keys:?}");
-        let map = shard_map(&plan);
-        for (cluster, key) in plan.clusters().zip(keys) {
-            assert_eq!(owner(&map, &key_name(key)), cluster);
-        }
     }
 }

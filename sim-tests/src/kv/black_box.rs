@@ -21,7 +21,6 @@ use super::model::{
     Compare, Op, OperationResult, ReadRecord, Reply, Step, StoreModel, Test, Value,
 };
 use crate::app::OpId;
-use crate::plan::Cluster;
 
 /// Limits the steps of the search for one group of keys. A correct history needs about one step for
 /// each operation, and a million steps take about a second.
@@ -78,6 +77,8 @@ struct Group<'a> {
     /// The index by which the model refers to each key.
     keys: BTreeMap<Bytes, usize>,
     operations: Vec<Member<'a>>,
+    /// See [`StoreModel::keys_move`].
+    keys_move: bool,
 }
 
 /// An operation that takes part in the search.
@@ -111,19 +112,14 @@ fn groups(history: &History) -> Vec<Group<'_>> {
         Request::Lease { .. }
         | Request::List { .. }
         | Request::SetMap { .. }
+        | Request::Shard(_)
         | Request::Compact { .. } => false,
     };
-    let (all_keys, clusters) = (all_keys(history), clusters_of_keys(history));
+    let all_keys = all_keys(history);
     let mut members = Vec::new();
     for operation in history.operations().iter().filter(takes_part) {
         let Some(action) = Action::of(&operation.request, &all_keys) else { continue };
-        // No cluster carries out a transaction over keys of several clusters. Leave such a
-        // transaction out: it would connect keys whose revisions are unrelated.
-        let owners: BTreeSet<Cluster> =
-            action.keys().iter().filter_map(|key| clusters.get(key).copied()).collect();
-        if operation.answered().is_some() || owners.len() <= 1 {
-            members.push(Member { operation, action });
-        }
+        members.push(Member { operation, action });
     }
     let keys: Vec<Vec<Bytes>> = members.iter().map(|member| member.action.keys()).collect();
 
@@ -131,7 +127,8 @@ fn groups(history: &History) -> Vec<Group<'_>> {
     let numbers = connect(&keys);
     for ((member, keys), group) in members.into_iter().zip(keys).zip(numbers) {
         if group == groups.len() {
-            groups.push(Group { keys: BTreeMap::new(), operations: Vec::new() });
+            let keys_move = history.has_several_clusters();
+            groups.push(Group { keys: BTreeMap::new(), operations: Vec::new(), keys_move });
         }
         let group = &mut groups[group];
         for key in keys {
@@ -155,15 +152,6 @@ fn all_keys(history: &History) -> BTreeSet<Bytes> {
     keys
 }
 
-/// The cluster that has answered requests for each key.
-fn clusters_of_keys(history: &History) -> BTreeMap<Bytes, Cluster> {
-    let answered = history.operations().iter().filter_map(|operation| {
-        let (_, at) = operation.answered()?;
-        Some((operation.request.key()?.clone(), at.cluster))
-    });
-    answered.collect()
-}
-
 impl Action {
     /// Returns `None` for a request that is left to checker A. `all_keys` lists every key that can
     /// exist, and is used to expand a range into single keys.
@@ -182,6 +170,7 @@ impl Action {
             Request::Lease { .. }
             | Request::List { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => return None,
         };
         let compares = compares(condition).into_iter().map(|test| (key.clone(), test)).collect();
@@ -300,7 +289,8 @@ impl Group<'_> {
             Ok(Call { op, begin, end, hint })
         };
         let calls = self.operations.iter().map(call).collect::<Result<_, _>>()?;
-        Ok(SearchInput { model: StoreModel { key_count: self.keys.len() }, calls })
+        let model = StoreModel { key_count: self.keys.len(), keys_move: self.keys_move };
+        Ok(SearchInput { model, calls })
     }
 
     fn model_op(&self, member: &Member<'_>, read_values: &ReadValues) -> Result<Op, Inconsistency> {

@@ -3,6 +3,7 @@
 //! Events are numbered in the order in which they happen. The checkers compare these numbers
 //! instead of times, because several events may have the same virtual time.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use kv_service::request::{Answer, Condition, Failure, Outcome, ReadLevel, Reques
 use kv_service::store::command::Command;
 use raft_core::types::{Index, Term, Time};
 
+use super::moves::MoveEvent;
 use crate::app::{LogIndex, OpId};
 use crate::plan::{CLUSTERS_MAX, Cluster};
 
@@ -23,6 +25,8 @@ pub struct History {
     answered: AnsweredState,
     /// For each cluster: the index of its last command in `log`.
     last_logged: [Index; CLUSTERS_MAX as usize],
+    /// If there are several clusters: the one that has carried out the write with each retry key.
+    carried_out_in: BTreeMap<Bytes, Cluster>,
 }
 
 /// A request of a client, and how it ended.
@@ -38,6 +42,9 @@ pub struct Operation {
     /// The newest state in any answer before the operation began. A linearizable operation must not
     /// be answered from an older state.
     pub answered_before: AnsweredState,
+    /// For a write with a retry key in a run with several clusters: the cluster that carried it
+    /// out. The answer has a revision of that cluster, even if a retry got it from another one.
+    pub carried_out_in: Option<Cluster>,
 }
 
 /// When something was recorded.
@@ -81,9 +88,10 @@ impl AnsweredState {
         self.clusters[usize::from(cluster.0)]
     }
 
-    fn add(&mut self, at: LogIndex, answer: &Answer) {
-        let (index, revision) = &mut self.clusters[usize::from(at.cluster.0)];
+    fn add(&mut self, at: LogIndex, answer: &Answer, revision_cluster: Cluster) {
+        let (index, _) = &mut self.clusters[usize::from(at.cluster.0)];
         *index = at.index.max(*index);
+        let (_, revision) = &mut self.clusters[usize::from(revision_cluster.0)];
         *revision = revision_of(answer).unwrap_or(0).max(*revision);
     }
 }
@@ -97,6 +105,8 @@ pub struct LoggedCommand {
     pub command: Bytes,
     /// When the first node applied it.
     pub applied: Timestamp,
+    /// The steps of moves between clusters that it has caused.
+    pub moves: Vec<MoveEvent>,
 }
 
 impl History {
@@ -113,6 +123,7 @@ impl History {
             end: None,
             ending,
             answered_before,
+            carried_out_in: None,
         });
         id
     }
@@ -125,10 +136,12 @@ impl History {
         assert!(ending != Ending::Open, "{id} ends with a result");
         operation.end = Some(end);
         operation.ending = ending;
+        let retry_key = operation.request.retry_key();
+        operation.carried_out_in = retry_key.and_then(|key| self.carried_out_in.get(key).copied());
         if let Some((answer, at)) = operation.answered()
             && operation.is_linearizable()
         {
-            self.answered.add(at, answer);
+            self.answered.add(at, answer, operation.carried_out_in.unwrap_or(at.cluster));
         }
     }
 
@@ -142,15 +155,31 @@ impl History {
     }
 
     /// Records that a node applied the command at this index, if it is the first node to do so. The
-    /// invariants check that all others apply the same command.
-    pub fn applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) {
+    /// invariants check that all others apply the same command. Returns whether it is the first.
+    pub fn applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) -> bool {
         let last = &mut self.last_logged[usize::from(at.cluster.0)];
         if at.index <= *last {
-            return;
+            return false;
         }
         *last = at.index;
         let (applied, command) = (self.next_timestamp(now), command.clone());
-        self.log.push(LoggedCommand { at, term, command, applied });
+        self.log.push(LoggedCommand { at, term, command, applied, moves: Vec::new() });
+        true
+    }
+
+    /// Records the steps of moves that the last command has caused.
+    pub fn note_moves(&mut self, moves: Vec<MoveEvent>) {
+        self.log.last_mut().expect("a command has caused them").moves = moves;
+    }
+
+    /// Records which of several clusters has carried out the write with this retry key.
+    pub fn note_carried_out(&mut self, retry_key: &Bytes, cluster: Cluster) {
+        self.carried_out_in.insert(retry_key.clone(), cluster);
+    }
+
+    /// Whether more than one cluster has applied commands.
+    pub fn has_several_clusters(&self) -> bool {
+        1 < self.last_logged.iter().filter(|index| Index::ZERO < **index).count()
     }
 
     /// All operations, in the order they began.
@@ -162,8 +191,8 @@ impl History {
         &self.operations[id.0 as usize]
     }
 
-    /// All applied commands. The commands of each cluster are in log order. Their indexes have gaps
-    /// where the log has other entries, such as membership changes.
+    /// All commands, in the order in which they were first applied. Their indexes have gaps where
+    /// a log has other entries, such as membership changes.
     pub fn log(&self) -> &[LoggedCommand] {
         &self.log
     }
@@ -204,6 +233,7 @@ impl Operation {
             | Request::Transaction { .. }
             | Request::Lease { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => true,
         }
     }
@@ -236,6 +266,7 @@ pub fn revision_of(answer: &Answer) -> Option<u64> {
         | Answer::Lease(_)
         | Answer::Leases(_)
         | Answer::MapSet { .. }
+        | Answer::Shard(_)
         | Answer::Compacted { .. } => None,
     }
 }
@@ -267,6 +298,7 @@ impl fmt::Display for Operation {
             Request::List { query, .. } => write!(f, " list {query:?}")?,
             Request::Compact { revision } => write!(f, " compact to {revision}")?,
             Request::SetMap { cluster, .. } => write!(f, " set map of {cluster}")?,
+            Request::Shard(request) => write!(f, " {request:?}")?,
         }
         if !self.is_linearizable() {
             f.write_str(" (may be stale)")?;

@@ -1,22 +1,18 @@
 //! Records the history of a run of the key-value service, and runs the checkers on it when the run
 //! ends.
 
-use bytes::Bytes;
-use carp::ShardMap;
 use kv_service::request::Outcome;
-use kv_service::store::command::{Keys, Operation};
-use kv_service::store::ownership::ShardCommand;
-use kv_service::store::{LeaseCommand, LogCommand};
 use raft_core::types::Time;
 
-use super::app::{Kv, owner, shard_map};
+use super::app::Kv;
 use super::history::{Ending, History};
+use super::moves::MoveChecker;
 use super::watches::Watches;
 use super::{Inconsistency, check_all, white_box};
 use crate::app::LogIndex;
+use crate::observers::marks::{Mark, Marks};
 use crate::observers::trace::{MachineEvent, OpEnd, TraceEvent};
 use crate::observers::{Observer, View};
-use crate::plan::Cluster;
 use crate::rules::{CheckResult, Rule, Violation};
 use crate::run::Checked;
 
@@ -25,9 +21,8 @@ use crate::run::Checked;
 pub struct HistoryRecorder {
     history: History,
     watches: Watches,
-    /// Which cluster owns which keys, in a plan with several clusters. `None` until the first
-    /// command is applied.
-    map: Option<ShardMap>,
+    /// Only in a plan with several clusters, and only after the first command was applied.
+    moves: Option<MoveChecker>,
 }
 
 impl Checked for Kv {
@@ -64,26 +59,32 @@ impl Observer<Kv> for HistoryRecorder {
                 MachineEvent::Crashed | MachineEvent::Exited(_) | MachineEvent::Paused,
             ) => self.watches.machine_failed(*machine, view.plan()),
             TraceEvent::On(machine, MachineEvent::Restored { .. }) => {
+                if let Some((moves, replica)) = self.moves.as_mut().zip(view.replica(*machine)) {
+                    moves.restored(replica.state().inner());
+                }
                 self.watches.store_changed(*machine, view);
             }
             TraceEvent::On(machine, MachineEvent::Applied { at, command, .. }) => {
                 self.watches.store_changed(*machine, view);
                 let plan = view.plan();
                 let cluster = plan.cluster_of(*machine);
-                if plan.clusters == 1
-                    || is_carried_out(
-                        self.map.get_or_insert_with(|| shard_map(plan)),
-                        cluster,
-                        command,
-                    )
+                let at_index = LogIndex { cluster, index: at.index };
+                if self.history.applied(now, at_index, at.term, command) && 1 < plan.clusters {
+                    let moves = self.moves.get_or_insert_with(|| MoveChecker::new(plan));
+                    moves.applied(&mut self.history)?;
+                }
+            }
+            TraceEvent::Held { machine, request, since } => {
+                if let Some((moves, replica)) = self.moves.as_ref().zip(view.replica(*machine))
+                    && !replica.is_restoring()
                 {
-                    let index = LogIndex { cluster, index: at.index };
-                    self.history.applied(now, index, at.term, command);
+                    let cluster = view.plan().cluster_of(*machine);
+                    moves.held(cluster, request, *since, replica.applied())?;
                 }
             }
             TraceEvent::End => {
                 check_all(&self.history).map_err(|all| self.violation(Rule::Linearizable, &all))?;
-                let expected = white_box::events(&self.history, Cluster(0));
+                let expected = white_box::events(&self.history, view.plan().clusters);
                 let watched = expected.and_then(|expected| self.watches.check(&expected));
                 watched.map_err(|it| self.violation(Rule::I24, &[it]))?;
             }
@@ -91,43 +92,14 @@ impl Observer<Kv> for HistoryRecorder {
         }
         Ok(())
     }
-}
 
-/// Whether the store of this cluster carries out the command. A store refuses commands for keys
-/// that other clusters own.
-fn is_carried_out(map: &ShardMap, cluster: Cluster, command: &Bytes) -> bool {
-    let command = match LogCommand::decode(command) {
-        Ok(LogCommand::Once { command, .. }) => *command,
-        Ok(command) => command,
-        Err(_) => return false,
-    };
-    let is_ours = |key: &Bytes| owner(map, key) == cluster;
-    let command = match command {
-        LogCommand::Transaction(command, _) => command,
-        LogCommand::Lease(LeaseCommand::Grant { key, .. } | LeaseCommand::Revoke { key, .. }) => {
-            return is_ours(&key);
+    fn marks(&self) -> Marks {
+        let mut marks = self.moves.as_ref().map(|moves| moves.marks).unwrap_or_default();
+        if self.watches.has_followed_key() {
+            marks.hit(Mark::WatchFollowedKey);
         }
-        command => {
-            return !matches!(command, LogCommand::Sharding(ShardCommand::CompleteHandoffs { .. }));
-        }
-    };
-    let compares = command.compares.iter().all(|compare| match &compare.keys {
-        Keys::One(key) => is_ours(key),
-        Keys::Range(_) => true,
-    });
-    let mut operations = command.then.iter().chain(&command.otherwise);
-    // The workload deletes a range only together with other operations. With several clusters, such
-    // a transaction is refused.
-    compares
-        && operations.all(|operation| match operation {
-            Operation::Put { key, .. }
-            | Operation::Rewrite { key, .. }
-            | Operation::Expire { key, .. }
-            | Operation::Get(key)
-            | Operation::Delete(Keys::One(key)) => is_ours(key),
-            Operation::Delete(Keys::Range(_)) => false,
-            Operation::List(_) | Operation::Query(_) | Operation::Transaction(_) => true,
-        })
+        marks
+    }
 }
 
 impl HistoryRecorder {

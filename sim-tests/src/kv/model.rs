@@ -11,6 +11,10 @@
 //!
 //! Revisions are compared because values alone do not show every stale read: the same value may
 //! have been written again later.
+//!
+//! If keys move between clusters, two keys may be in stores whose revisions are unrelated. Then the
+//! rules hold for the answers about each key, whichever cluster gives them. The keys of one
+//! operation are always in the same store.
 
 use super::linearizability::Model;
 
@@ -18,6 +22,8 @@ use super::linearizability::Model;
 #[derive(Clone, Copy, Debug)]
 pub struct StoreModel {
     pub key_count: usize,
+    /// Whether the keys may move between several clusters.
+    pub keys_move: bool,
 }
 
 /// Everything that is known about the keys between two operations.
@@ -26,6 +32,9 @@ pub struct State {
     cells: Vec<Cell>,
     /// The store's revision is at least this.
     revision_min: u64,
+    /// If keys move: for each key, the revision of the store that has it is at least this.
+    /// `revision_min` is then 0 between operations. Empty if keys do not move.
+    revisions_min: Vec<u64>,
 }
 
 /// The state of one key.
@@ -158,38 +167,26 @@ impl Model for StoreModel {
     type Op = Op;
 
     fn initial(&self) -> State {
-        State { cells: vec![Cell::Absent; self.key_count], revision_min: 0 }
+        let revisions_min = vec![0; if self.keys_move { self.key_count } else { 0 }];
+        State { cells: vec![Cell::Absent; self.key_count], revision_min: 0, revisions_min }
     }
 
     fn step(&self, state: &State, op: &Op, next: &mut Vec<State>) {
-        match op {
-            Op::Get { key, saw, revision } => next.extend(get(state, *key, *saw, *revision)),
-            Op::Write { compares, then, otherwise, reply } => match reply {
-                Reply::Succeeded { revision, done } => {
-                    let states = all_hold(state, compares);
-                    let after = |it: State| apply_steps(it, then, Some(*revision), Some(done));
-                    next.extend(states.into_iter().filter_map(after));
+        if !self.keys_move {
+            return step_in_one_store(state, op, next);
+        }
+        let (keys, first) = (op.keys(), next.len());
+        let revision_min = state.revision_min_for(op);
+        step_in_one_store(&State { revision_min, ..state.clone() }, op, next);
+        for after in &mut next[first..] {
+            let revision_min = std::mem::take(&mut after.revision_min);
+            for key in 0..self.key_count {
+                match keys.contains(&key) {
+                    true => after.revisions_min[key] = revision_min,
+                    // The answer says nothing about the revisions of the other keys.
+                    false => after.cells[key] = state.cells[key],
                 }
-                Reply::ConditionFailed { current, revision, done } => {
-                    let states = one_fails(state, compares, *current);
-                    let after = |it: State| apply_steps(it, otherwise, Some(*revision), Some(done));
-                    next.extend(states.into_iter().filter_map(after));
-                }
-                Reply::UnansweredButApplied { revision } => {
-                    let states = all_hold(state, compares);
-                    let after = |it: State| apply_steps(it, then, Some(*revision), None);
-                    next.extend(states.into_iter().filter_map(after));
-                }
-                Reply::Unknown => {
-                    let states = all_hold(state, compares);
-                    next.extend(
-                        states.into_iter().filter_map(|it| apply_steps(it, then, None, None)),
-                    );
-                    let states = one_fails(state, compares, None);
-                    let after = |it: State| apply_steps(it, otherwise, None, None);
-                    next.extend(states.into_iter().filter_map(after));
-                }
-            },
+            }
         }
     }
 
@@ -214,7 +211,54 @@ impl Model for StoreModel {
             Op::Write { reply: Reply::UnansweredButApplied { revision }, .. } => (*revision, true),
             Op::Write { reply: Reply::Unknown, .. } => return false,
         };
-        revision < state.revision_min || (revision == state.revision_min && changes_something)
+        let revision_min = state.revision_min_for(op);
+        revision < revision_min || (revision == revision_min && changes_something)
+    }
+}
+
+impl Op {
+    /// The keys that the operation names, in any of its branches.
+    fn keys(&self) -> Vec<usize> {
+        let (compares, then, otherwise) = match self {
+            Op::Get { key, .. } => return vec![*key],
+            Op::Write { compares, then, otherwise, .. } => (compares, then, otherwise),
+        };
+        let of_steps = then.iter().chain(otherwise).flat_map(|step| match step {
+            Step::Put { key, .. } | Step::Get(key) => std::slice::from_ref(key),
+            Step::Delete(keys) => keys,
+        });
+        compares.iter().map(|compare| compare.key).chain(of_steps.copied()).collect()
+    }
+}
+
+/// Adds the states that are possible after an operation, if all keys are in one store.
+fn step_in_one_store(state: &State, op: &Op, next: &mut Vec<State>) {
+    match op {
+        Op::Get { key, saw, revision } => next.extend(get(state, *key, *saw, *revision)),
+        Op::Write { compares, then, otherwise, reply } => match reply {
+            Reply::Succeeded { revision, done } => {
+                let states = all_hold(state, compares);
+                let after = |it: State| apply_steps(it, then, Some(*revision), Some(done));
+                next.extend(states.into_iter().filter_map(after));
+            }
+            Reply::ConditionFailed { current, revision, done } => {
+                let states = one_fails(state, compares, *current);
+                let after = |it: State| apply_steps(it, otherwise, Some(*revision), Some(done));
+                next.extend(states.into_iter().filter_map(after));
+            }
+            Reply::UnansweredButApplied { revision } => {
+                let states = all_hold(state, compares);
+                let after = |it: State| apply_steps(it, then, Some(*revision), None);
+                next.extend(states.into_iter().filter_map(after));
+            }
+            Reply::Unknown => {
+                let states = all_hold(state, compares);
+                next.extend(states.into_iter().filter_map(|it| apply_steps(it, then, None, None)));
+                let states = one_fails(state, compares, None);
+                let after = |it: State| apply_steps(it, otherwise, None, None);
+                next.extend(states.into_iter().filter_map(after));
+            }
+        },
     }
 }
 
@@ -337,6 +381,14 @@ impl OperationResult {
 }
 
 impl State {
+    /// The lowest possible revision of the store that carries out this operation.
+    fn revision_min_for(&self, op: &Op) -> u64 {
+        if self.revisions_min.is_empty() {
+            return self.revision_min;
+        }
+        op.keys().into_iter().map(|key| self.revisions_min[key]).max().unwrap_or(0)
+    }
+
     /// Narrows the bounds after an answer with this revision of the store. Returns false
     /// if the answer is impossible.
     fn note_revision(&mut self, revision: u64) -> bool {
@@ -442,7 +494,7 @@ mod tests {
 
     /// Whether these operations are possible on one key, one after the other.
     fn are_possible(ops: &[Op]) -> bool {
-        let model = StoreModel { key_count: 1 };
+        let model = StoreModel { key_count: 1, keys_move: false };
         let step = |states: Vec<State>, op: &Op| {
             let mut next = Vec::new();
             states.iter().for_each(|state| model.step(state, op, &mut next));
@@ -521,5 +573,30 @@ mod tests {
         let then = vec![Step::Put { key: 0, value: Value(1) }];
         let on_nothing = Op::Write { compares, then, otherwise: vec![], reply };
         assert!(!are_possible(&[on_nothing]), "its condition did not hold");
+    }
+
+    #[test]
+    fn if_keys_move_revisions_go_back_only_between_keys_that_no_operation_connects() {
+        let are_possible = |keys_move, ops: &[&Op]| {
+            let model = StoreModel { key_count: 2, keys_move };
+            let step = |state: State, op: &&Op| {
+                let mut next = Vec::new();
+                model.step(&state, op, &mut next);
+                next.pop()
+            };
+            ops.iter().try_fold(model.initial(), step).is_some()
+        };
+        let get = |key, revision| Op::Get { key, saw: None, revision };
+        let get_both = Op::Write {
+            compares: Vec::new(),
+            then: vec![Step::Get(0), Step::Get(1)],
+            otherwise: Vec::new(),
+            reply: Reply::Succeeded { revision: 7, done: vec![OperationResult::Got(None); 2] },
+        };
+        assert!(are_possible(true, &[&get(0, 9), &get(1, 5)]));
+        assert!(!are_possible(false, &[&get(0, 9), &get(1, 5)]));
+        assert!(!are_possible(true, &[&get(0, 9), &get(0, 5)]));
+        assert!(!are_possible(true, &[&get(0, 9), &get_both]));
+        assert!(!are_possible(true, &[&get_both, &get(1, 5)]));
     }
 }

@@ -5,21 +5,26 @@
 //! stores that lag behind or were restored from a snapshot. At the end, their events are compared
 //! with those of a reference store. If a node has already compacted the changes that a watch needs
 //! next, the watch continues with the oldest remaining change.
+//!
+//! A watch of one slot follows it from cluster to cluster, and has to return its changes in all of
+//! them. A watch of several slots returns the changes in the first cluster.
 
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
-use kv_service::watch::Watch;
+use kv_service::store::command::routing_key;
+use kv_service::watch::{Interruption, Watch};
 
 use super::Inconsistency;
 use super::app::Kv;
+use super::sharding::cluster_of;
 use crate::observers::View;
 use crate::plan::{Cluster, Machine, Plan};
 
 /// After this many reads, a watch continues on the next machine, as if its client had reconnected.
 const READS_PER_MACHINE: u32 = 50;
 
-/// The watches of a run. They follow the first cluster.
+/// The watches of a run. They begin in the first cluster.
 #[derive(Default)]
 pub(super) struct Watches {
     watches: Vec<Followed>,
@@ -30,6 +35,8 @@ struct Followed {
     watch: Watch,
     machine: Machine,
     reads: u32,
+    /// Whether the watch has returned events before it last went to another cluster.
+    has_moved: bool,
     /// The returned events. A new part begins whenever the watch has to skip compacted changes.
     parts: Vec<Part>,
 }
@@ -45,12 +52,12 @@ struct Part {
 impl Watches {
     /// Lets the watches on this machine read its store, which may have changed.
     pub fn store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
-        if view.plan().cluster_of(machine) != Cluster(0) {
-            return;
-        }
-        if self.watches.is_empty() {
-            let ranges =
-                [KeyRange::default(), KeyRange::with_prefix(b"k1"), KeyRange::of_key(b"k0")];
+        if self.watches.is_empty() && view.plan().cluster_of(machine) == Cluster(0) {
+            let mut ranges =
+                vec![KeyRange::default(), KeyRange::with_prefix(b"k1"), KeyRange::of_key(b"k0")];
+            if 1 < view.plan().clusters {
+                ranges.extend([KeyRange::of_key(b"k1"), KeyRange::with_prefix(b"{t}")]);
+            }
             let begin = EventId::default();
             self.watches = ranges
                 .into_iter()
@@ -58,6 +65,7 @@ impl Watches {
                     watch: Watch::from(range, begin),
                     machine,
                     reads: 0,
+                    has_moved: false,
                     parts: vec![Part { from: begin, events: Vec::new(), last_end: begin }],
                 })
                 .collect();
@@ -75,15 +83,25 @@ impl Watches {
         }
     }
 
-    /// Compares all events with the correct ones.
-    pub fn check(&self, expected: &[Event]) -> Result<(), Inconsistency> {
+    /// Whether a watch has returned events, and then followed its keys to another cluster.
+    pub fn has_followed_key(&self) -> bool {
+        self.watches.iter().any(|followed| followed.has_moved)
+    }
+
+    /// Compares all events with the correct ones. `changes` has the events of each cluster.
+    pub fn check(&self, changes: &[Vec<Event>]) -> Result<(), Inconsistency> {
         for Followed { watch, parts, .. } in &self.watches {
+            let clusters =
+                if routing_key(watch.range()).is_some() { changes } else { &changes[..1] };
+            let mut expected: Vec<&Event> = clusters.iter().flatten().collect();
+            // The revisions of a slot rise when it moves.
+            expected.sort_by_key(|event| event.id);
             let ends = parts.iter().skip(1).map(|next| next.last_end).chain([watch.next()]);
             for (Part { from, events, .. }, end) in parts.iter().zip(ends) {
                 let is_included = |event: &&Event| {
                     *from <= event.id && event.id < end && watch.range().contains(&event.key)
                 };
-                let correct: Vec<&Event> = expected.iter().filter(is_included).collect();
+                let correct: Vec<&Event> = expected.iter().copied().filter(is_included).collect();
                 if events.iter().ne(correct.iter().copied()) {
                     let what = format!(
                         "a watch of {:?} from {from} to {end} returned {events:?}, expected {correct:?}",
@@ -111,7 +129,19 @@ impl Followed {
                     let part = self.parts.last_mut().expect("a watch has at least one part");
                     part.events.extend(events);
                 }
-                Err(Compacted { oldest }) => {
+                Err(Interruption::Moved) => {
+                    let ownership = store.ownership().expect("only a shard map moves keys");
+                    let key = routing_key(self.watch.range()).expect("the keys are in one slot");
+                    let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
+                    let machines = view.plan().machines_of(cluster_of(&owner.id));
+                    self.reads += 1;
+                    self.has_moved |= self.parts.iter().any(|part| !part.events.is_empty());
+                    let count = machines.clone().count();
+                    let next = machines.clone().nth(self.reads as usize % count);
+                    self.machine = next.expect("a cluster has machines");
+                    return;
+                }
+                Err(Interruption::Compacted(Compacted { oldest })) => {
                     let (from, last_end) =
                         (EventId { revision: oldest, number: 0 }, self.watch.next());
                     self.watch = Watch::from(self.watch.range().clone(), from);
@@ -129,8 +159,9 @@ impl Followed {
     }
 
     fn reconnect(&mut self, plan: &Plan) {
-        let machines = plan.machines_of(Cluster(0)).count() as u8;
-        self.machine = Machine((self.machine.0 + 1) % machines);
+        let machines = plan.machines_of(plan.cluster_of(self.machine));
+        let next = machines.cycle().skip_while(|it| *it != self.machine).nth(1);
+        self.machine = next.expect("the machine is one of its cluster");
     }
 }
 
@@ -176,13 +207,13 @@ mod tests {
     /// Regression: if the second cluster restored a snapshot before the first had applied anything,
     /// the watches used to start on the second cluster, and then saw hardly any changes.
     #[test]
-    fn watches_follow_only_the_first_cluster() {
+    fn watches_begin_in_the_first_cluster() {
         let view = Stopped(Plan { clusters: 2, voters: 1, ..Plan::default() });
         let mut watches = Watches::default();
         watches.store_changed(Machine(1), &view);
         assert!(watches.watches.is_empty());
         watches.store_changed(Machine(0), &view);
         assert!(watches.watches.iter().all(|followed| followed.machine == Machine(0)));
-        assert_eq!(watches.watches.len(), 3);
+        assert_eq!(watches.watches.len(), 5);
     }
 }

@@ -1,8 +1,8 @@
 //! The white-box checker ("checker A") checks that every answer follows from the log. It knows
 //! which commands the cluster has applied, and the index at which each operation took effect.
 //!
-//! It goes through the log once, applies every command to a reference store of its own, and checks
-//! three things for each operation:
+//! It goes through the logs once, applies every command to a reference store of its own for that
+//! cluster, and checks three things for each operation:
 //!
 //! 1. Order: its index and revision are not older than those of any answer given before it began
 //!    (for reads this is rule I12).
@@ -29,7 +29,7 @@ use kv_service::store::{LeaseCommand, LogCommand};
 
 use super::Inconsistency;
 use super::history::{History, LoggedCommand, Operation, revision_of};
-use super::reference::{Effect, Reference};
+use super::reference::{Effect, Reference, References};
 use crate::app::{LogIndex, OpId};
 use crate::plan::Cluster;
 
@@ -43,21 +43,20 @@ const NAME: &str = "A (white box)";
 /// The first answer that does not follow from the logs.
 pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
     history.operations().iter().try_for_each(check_order)?;
-    check_key_owners(history)?;
     let mut origins = EntryOrigins::of(history)?;
-    let mut reads = reads_by_index(history).into_iter().peekable();
-    let mut references: BTreeMap<Cluster, Reference> = BTreeMap::new();
+    let mut reads = reads_by_index(history);
+    let mut references = References::default();
     let mut order = Vec::new();
-    let mut log: Vec<&LoggedCommand> = history.log().iter().collect();
-    log.sort_by_key(|entry| entry.at);
-    for entry in log {
-        while let Some((at, read)) = reads.next_if(|(at, _)| *at < entry.at) {
-            check_read(references.entry(at.cluster).or_default(), read)?;
+    for entry in history.log() {
+        let (cluster, reads) = (entry.at.cluster, reads.entry(entry.at.cluster).or_default());
+        let count = reads.iter().take_while(|(at, _)| *at < entry.at).count();
+        for (_, read) in reads.drain(..count) {
+            check_read(references.of(cluster), read)?;
+            check_read_is_current(read, entry)?;
             order.push(read.id);
         }
         let command = decode(entry)?;
-        let reference = references.entry(entry.at.cluster).or_default();
-        let (answer, is_first) = match reference.apply(entry, &command)? {
+        let (answer, is_first) = match references.apply(entry, &command)? {
             Effect::Now(answer) => (answer, true),
             Effect::Earlier(answer) => (answer, false),
             Effect::None => continue,
@@ -75,8 +74,8 @@ pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
             order.push(origin.id);
         }
     }
-    for (at, read) in reads {
-        check_read(references.entry(at.cluster).or_default(), read)?;
+    for (at, read) in reads.into_values().flatten() {
+        check_read(references.of(at.cluster), read)?;
         order.push(read.id);
     }
     origins.check_all_found()?;
@@ -96,7 +95,9 @@ pub fn check_order(operation: &Operation) -> Result<(), Inconsistency> {
     if !operation.is_linearizable() {
         return Ok(());
     }
-    let (index_before, revision_before) = operation.answered_before.of(at.cluster);
+    let (index_before, _) = operation.answered_before.of(at.cluster);
+    let revision_cluster = operation.carried_out_in.unwrap_or(at.cluster);
+    let (_, revision_before) = operation.answered_before.of(revision_cluster);
     let has_entry = operation.request.is_write();
     if at.index < index_before || (at.index == index_before && has_entry) {
         let what = format!(
@@ -116,17 +117,17 @@ pub fn check_order(operation: &Operation) -> Result<(), Inconsistency> {
     Ok(())
 }
 
-/// The changes of all keys of a cluster, as its log says.
+/// For each of the first `clusters` clusters: the changes of all its keys, as its log says.
 ///
 /// # Errors
 ///
 /// A lease that ended too early, or a command that cannot be decoded. [`check`] finds these too.
-pub(super) fn events(history: &History, cluster: Cluster) -> Result<Vec<Event>, Inconsistency> {
-    let mut reference = Reference::default();
-    for entry in history.log().iter().filter(|entry| entry.at.cluster == cluster) {
-        reference.apply(entry, &decode(entry)?)?;
+pub(super) fn events(history: &History, clusters: u8) -> Result<Vec<Vec<Event>>, Inconsistency> {
+    let mut references = References::default();
+    for entry in history.log() {
+        references.apply(entry, &decode(entry)?)?;
     }
-    Ok(reference.into_events())
+    Ok((0..clusters).map(|number| references.of(Cluster(number)).events().to_vec()).collect())
 }
 
 fn decode(entry: &LoggedCommand) -> Result<LogCommand, Inconsistency> {
@@ -140,10 +141,25 @@ fn decode(entry: &LoggedCommand) -> Result<LogCommand, Inconsistency> {
 fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsistency> {
     let (given, at) = read.answered().expect("an answered read");
     let answer = reference.read(read, given);
-    if *given == answer {
+    let what = match answer {
+        Some(answer) if *given == answer => return Ok(()),
+        Some(answer) => {
+            format!("the state after {at} gives {answer:?}, but the answer was {given:?}")
+        }
+        None => format!("the state after {at} does not serve the keys, but answered {given:?}"),
+    };
+    Err(inconsistency(what, read))
+}
+
+/// Checks that a linearizable read has not missed `next`, the entry after the state that it read,
+/// if that entry was applied before the read began. So a cluster that has released a slot answers
+/// no read of it that begins later, when another cluster may have changed the slot.
+fn check_read_is_current(read: &Operation, next: &LoggedCommand) -> Result<(), Inconsistency> {
+    if !read.is_linearizable() || read.begin.order < next.applied.order {
         return Ok(());
     }
-    let what = format!("the state after {at} gives {answer:?}, but the answer was {given:?}");
+    let what =
+        format!("read the state before entry {}, which was applied before it began", next.at);
     Err(inconsistency(what, read))
 }
 
@@ -170,24 +186,6 @@ fn answer_to(request: &Request, answer: Answer) -> Answer {
     }
 }
 
-/// Checks that only one cluster gives linearizable answers about a key. Keys do not move between
-/// clusters yet.
-fn check_key_owners(history: &History) -> Result<(), Inconsistency> {
-    let mut owners: BTreeMap<&Bytes, (Cluster, &Operation)> = BTreeMap::new();
-    for operation in history.operations().iter().filter(|it| it.is_linearizable()) {
-        let (Some(key), Some((_, at))) = (operation.request.key(), operation.answered()) else {
-            continue;
-        };
-        let (cluster, first) = *owners.entry(key).or_insert((at.cluster, operation));
-        if cluster != at.cluster {
-            let what = format!("key {key:?} was served by {cluster} and {}", at.cluster);
-            let operations = vec![first.id, operation.id];
-            return Err(Inconsistency { checker: NAME, what, operations });
-        }
-    }
-    Ok(())
-}
-
 fn changed_something(answer: &Answer) -> bool {
     match answer {
         Answer::Put { .. } => true,
@@ -208,17 +206,20 @@ fn changed_something(answer: &Answer) -> bool {
         | Answer::Lease(_)
         | Answer::Leases(_)
         | Answer::MapSet { .. }
+        | Answer::Shard(_)
         | Answer::Compacted { .. } => false,
     }
 }
 
-/// The answered reads, sorted by the index of the state that they read.
-fn reads_by_index(history: &History) -> Vec<(LogIndex, &Operation)> {
+/// The answered reads of each cluster, sorted by the index of the state that they read.
+fn reads_by_index(history: &History) -> BTreeMap<Cluster, VecDeque<(LogIndex, &Operation)>> {
     let reads = history.operations().iter().filter(|it| !it.request.is_write());
     let mut reads: Vec<(LogIndex, &Operation)> =
         reads.filter_map(|it| Some((it.answered()?.1, it))).collect();
     reads.sort_by_key(|(index, read)| (*index, read.id));
-    reads
+    let mut by_cluster: BTreeMap<Cluster, VecDeque<_>> = BTreeMap::new();
+    reads.into_iter().for_each(|it| by_cluster.entry(it.0.cluster).or_default().push_back(it));
+    by_cluster
 }
 
 /// Finds the operation from which each entry of the log comes.
@@ -367,6 +368,7 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         | Request::Lease { .. }
         | Request::List { .. }
         | Request::SetMap { .. }
+        | Request::Shard(_)
         | Request::Compact { .. } => None,
     }?;
     Some(match request.retry_key() {
@@ -383,7 +385,8 @@ fn content_of_entry(command: &LogCommand) -> WriteContent {
         LogCommand::Once { retry_key, command, .. } => {
             WriteContent::Once(retry_key.clone(), Box::new(content_of_entry(command)))
         }
-        LogCommand::Sharding(_)
+        LogCommand::SetMap(_)
+        | LogCommand::Move(_)
         | LogCommand::Compact(_)
         | LogCommand::Forget(_)
         | LogCommand::Checkpoint => {

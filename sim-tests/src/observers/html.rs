@@ -209,7 +209,10 @@ impl<A: App> Observer<A> for PageObserver {
                     data.faults[place][1] = json!(at);
                 }
             }
-            TraceEvent::LivenessPhase { .. } | TraceEvent::End => {}
+            TraceEvent::Held { .. }
+            | TraceEvent::TaskStep { .. }
+            | TraceEvent::LivenessPhase { .. }
+            | TraceEvent::End => {}
         }
         let is_arrow = matches!(
             event,
@@ -305,7 +308,8 @@ fn machine_in(what: &str) -> Option<u64> {
     let mut words = what.split(|c: char| !c.is_alphanumeric());
     words.find_map(|word| {
         let digits = word.strip_prefix(['n', 'm'])?;
-        let number = u64::from_str_radix(digits, 16).ok()?;
+        let radix = if word.starts_with('m') { 10 } else { 16 };
+        let number = u64::from_str_radix(digits, radix).ok()?;
         // Words such as "need" look like ids too.
         (number & 15).checked_sub(1).filter(|machine| *machine < MACHINES_MAX.into())
     })

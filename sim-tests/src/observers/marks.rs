@@ -243,26 +243,72 @@ described_enum! {
     ReadOutlivedLeader,
     /// a write was acknowledged after another leader was elected
     WriteOutlivedLeader,
+
+    // The marks below are about slots that move between clusters.
+    /// a leader crashed or was paused at a step of a move
+    FaultDuringMove,
+    /// a request between clusters arrived twice
+    TaskRequestDuplicated,
+    /// after the faults, all moves ended
+    MovesEnded,
+    /// slots moved to another cluster
+    SlotsMoved,
+    /// a slot came back to its first owner
+    SlotMovedBack,
+    /// a lease moved with its slot
+    LeaseMoved,
+    /// a key changed while its slot was copied
+    ChangedWhileCopied,
+    /// a move was completed by another leader than the one that began it
+    MoveOutlivedLeader,
+    /// a piece of a move was ignored, because it came twice or too late
+    MovePieceIgnored,
+    /// a piece of a move waited for the speed limit
+    MoveSlowedDown,
+    /// a new shard map cancelled a move
+    MoveCancelledByMap,
+    /// a move was cancelled because its slots were frozen for too long
+    FrozenTooLong,
+    /// a lease kept slots from moving
+    MoveCancelledByLease,
+    /// a destination that had all data learned that the move was cancelled
+    ReadyImportDiscarded,
+    /// a write was proposed before its slot was frozen or released, and applied afterwards
+    WriteOvertakenByMove,
+    /// a request waited for the end of a move
+    RequestHeld,
+    /// a repeated write got its answer from the cluster to which the answer had moved
+    MovedAnswerFound,
+    /// a state was restored from a snapshot that was taken during a move
+    RestoredDuringMove,
+    /// a watch followed its key to another cluster
+    WatchFollowedKey,
+    /// a cluster was added to the shard map
+    ClusterAdded,
+    /// a cluster was removed from the shard map
+    ClusterRemoved,
+    /// another cluster became the coordinator of the shard map
+    CoordinatorChanged,
 }
 
 /// The marks that one or more runs have hit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Marks(pub u128);
+pub struct Marks([u64; Mark::ALL.len().div_ceil(64)]);
 
 impl Marks {
     /// Notes that the situation occurred.
     pub fn hit(&mut self, mark: Mark) {
-        self.0 |= 1 << mark as u32;
+        self.0[mark as usize / 64] |= 1 << (mark as usize % 64);
     }
 
     /// Whether the situation occurred.
     pub fn has(self, mark: Mark) -> bool {
-        self.0 >> mark as u32 & 1 == 1
+        self.0[mark as usize / 64] >> (mark as usize % 64) & 1 == 1
     }
 
     /// Adds the marks of another set.
     pub fn join(&mut self, other: Marks) {
-        self.0 |= other.0;
+        self.0.iter_mut().zip(other.0).for_each(|(ours, theirs)| *ours |= theirs);
     }
 
     /// The marks that were not hit.
@@ -273,7 +319,7 @@ impl Marks {
 
 impl fmt::Debug for Marks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} marks", self.0.count_ones(), Mark::ALL.len())
+        write!(f, "{} of {} marks", Mark::ALL.len() - self.missing().len(), Mark::ALL.len())
     }
 }
 
@@ -283,11 +329,13 @@ mod tests {
 
     #[test]
     fn marks_fit_into_the_set_and_have_descriptions() {
-        assert!(Mark::ALL.len() <= 128);
-        let mut marks = Marks::default();
-        marks.hit(Mark::ALL[3]);
-        assert!(marks.has(Mark::ALL[3]) && !marks.has(Mark::ALL[2]));
-        assert_eq!(marks.missing().len(), Mark::ALL.len() - 1);
+        for mark in Mark::ALL {
+            let (mut one, mut marks) = (Marks::default(), Marks::default());
+            one.hit(*mark);
+            marks.join(one);
+            assert!(marks.has(*mark));
+            assert_eq!(marks.missing().len(), Mark::ALL.len() - 1);
+        }
         assert_eq!(Mark::Elected.what(), "a leader was elected");
     }
 }

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use raft_core::consensus::event::Note;
 use raft_core::message::Message;
 use raft_core::storage::error::StorageError;
-use raft_core::types::{ClusterId, LogPosition, NodeId, Time};
+use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Time};
 use raft_core::write::{Recovered, SnapshotMeta, Write};
 
+use crate::app::task::TaskStep;
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Fault, Machine, MachineSet};
 
@@ -33,6 +34,13 @@ pub enum TraceEvent<'a, A: App> {
     OpBegun { op: OpId, planned: &'a ClientOp, to: Machine, request: &'a A::Request },
     /// A client got an answer, or gave up.
     OpEnded { op: OpId, client: u8, end: &'a OpEnd<A> },
+
+    // Several clusters.
+    /// A request has to wait because its key is moving to another cluster. `since` is the index
+    /// that the node had applied when the request arrived.
+    Held { machine: Machine, request: &'a A::Request, since: Index },
+    /// A task of the leader on `machine`, or of an operator, takes a step.
+    TaskStep { machine: Option<Machine>, step: &'a TaskStep<A> },
 
     // Faults. `number` is an index into `Plan::faults`.
     /// A fault is injected. `on` is the machine that it affects, if it has a single target and the

@@ -11,6 +11,7 @@ use raft_core::write::SnapshotWrite;
 use super::trace::{MachineEvent, OpEnd, TraceEvent};
 use super::{Observer, View};
 use crate::app::App;
+use crate::app::task::TaskStep;
 use crate::rules::CheckResult;
 
 /// Prints a line to standard output for everything that happens.
@@ -86,6 +87,17 @@ pub(super) fn line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Opt
             OpEnd::NotApplied => format!("c{client} {op} ended: not applied"),
             OpEnd::Unknown => format!("c{client} {op} ended: unknown"),
         },
+        TraceEvent::Held { machine, request, .. } => {
+            format!("{machine} holds a request during a move: {request:?}")
+        }
+        TraceEvent::TaskStep { machine, step } => {
+            let who = machine.map_or("the operator".to_owned(), |it| it.to_string());
+            match step {
+                TaskStep::Propose(command) => format!("{who} proposes {} bytes", command.len()),
+                TaskStep::Ask(cluster, request) => format!("{who} asks {cluster}: {request:?}"),
+                TaskStep::Wait(_) | TaskStep::End => return None,
+            }
+        }
         TraceEvent::Fault { fault, on: Some(on), .. } => format!("FAULT {fault} ({on})"),
         TraceEvent::Fault { fault, on: None, .. } => format!("FAULT {fault}"),
         TraceEvent::FaultOver { number } => {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::text::duration;
-use super::{Cluster, Machine, MachineSet};
+use super::{Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep};
 
 /// The machine that a fault affects: a fixed one, or one that is chosen by its role at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -206,6 +206,17 @@ pub enum Fault {
     /// An operator changes the membership of the cluster to which this machine belongs. The cluster
     /// may refuse that.
     Membership { target: Target, change: Change },
+    /// An operator changes the shard map, so that slots move between the clusters.
+    ShardMap { change: MapChange },
+    /// Fires once, when any move of slots reaches `step`, and strikes the leader of the cluster
+    /// that has `role` in that move. The fault waits no longer than `lasts`.
+    DuringMove {
+        step: MoveStep,
+        role: MoveRole,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        effect: TriggeredFault,
+    },
 }
 
 /// A process state so brief that a fault scheduled by time would rarely hit it.
@@ -237,7 +248,7 @@ pub enum Moment {
     ChangingVoters,
 }
 
-/// What happens when the moment of [`Fault::Triggered`] has come.
+/// What happens when the moment of [`Fault::Triggered`] or [`Fault::DuringMove`] has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TriggeredFault {
@@ -254,6 +265,8 @@ pub enum TriggeredFault {
     },
     /// A snapshot on the disk is damaged.
     Rot(Rot),
+    /// As [`Fault::Pause`], for this long.
+    Pause(#[serde(with = "duration")] Duration),
 }
 
 /// What is wrong with a list of peers. Only for clusters of three machines or more: in a smaller

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::generate_moves::add_moves;
 use super::scenarios::{PlanLines, Scenarios};
 use super::*;
 use crate::rng::Rng;
@@ -19,8 +20,11 @@ use crate::rng::Rng;
 /// One plan in this many has several clusters.
 const SEVERAL_CLUSTERS_ONE_IN: u64 = 10;
 
+/// The largest number of machines in a generated plan, unless it has four clusters.
+const MACHINES: u8 = 9;
+
 /// A disk that needs at least this long for a sync is slow.
-const SLOW_SYNC: Duration = Duration::from_millis(200);
+pub(super) const SLOW_SYNC: Duration = Duration::from_millis(200);
 
 /// The plan of a seed.
 pub fn generate(seed: u64) -> Plan {
@@ -47,13 +51,16 @@ pub fn generate(seed: u64) -> Plan {
     let mut several = stream("clusters");
     if several.below(SEVERAL_CLUSTERS_ONE_IN) == 0 {
         plan.clusters = several.range(2..u64::from(CLUSTERS_MAX) + 1) as u8;
-        plan.voters = voters.min(MACHINES_MAX / plan.clusters);
-        plan.learners = learners.min(MACHINES_MAX / plan.clusters - plan.voters);
+        let size = (MACHINES / plan.clusters).max(3);
+        plan.voters = voters.min(size);
+        plan.learners = learners.min(size - plan.voters);
+        // With more machines and with moves, a second takes several times as long to simulate.
+        plan.fault_phase /= 2;
     }
     let mut members = stream("members");
     if plan.clusters == 1 {
         let spares = members.log_uniform(0, 7) as u8;
-        plan.spares = spares.min(MACHINES_MAX - plan.voters - plan.learners);
+        plan.spares = spares.min(MACHINES - plan.voters - plan.learners);
     }
     let mut drifts = stream("drift");
     let drift = |_| if classes.clock { drifts.range(0..200_001) as i32 - 100_000 } else { 0 };
@@ -62,11 +69,13 @@ pub fn generate(seed: u64) -> Plan {
     if 1 < plan.clusters {
         // The shard map has to fit into an entry of the log.
         plan.settings.entry_bytes_max = plan.settings.entry_bytes_max.max(8 << 10);
+        // Moves add many small entries. A snapshot after every few of them would take most time.
+        plan.settings.snapshot_entries = plan.settings.snapshot_entries.max(20);
     }
     plan.other_limits = other_limits(&mut stream("other limits"), &plan);
     plan.disk = disk_latency(&mut stream("pace"));
     plan.encrypted = stream("encryption").below(4) == 0;
-    plan.ops = ops(&mut stream("ops"), fault_phase, plan.machine_count());
+    plan.ops = ops(&mut stream("ops"), plan.fault_phase, plan.machine_count());
     if SLOW_SYNC <= plan.disk.sync_min {
         // Give clients longer timeouts on slow disks, or most requests would time out.
         plan.ops.iter_mut().for_each(|op| op.what.timeout += plan.disk.sync_max * 6);
@@ -93,6 +102,7 @@ pub fn generate(seed: u64) -> Plan {
     plan.faults.sort_by_key(|fault| fault.at);
     if 1 < plan.clusters {
         spread_over_clusters(&mut plan, &mut several);
+        add_moves(&mut plan);
     }
     plan
 }
@@ -612,6 +622,7 @@ mod tests {
         assert!((150..250).contains(&count(&|it| it.voters == 3)));
         assert!((20..70).contains(&count(&|it| 1 < it.clusters)));
         assert!((20..70).contains(&count(&|it| !it.recoverable)));
+        assert!(5 < count(&|it| (it.clusters, it.voters) == (4, 3)));
         let is_change = |it: &Timed<Fault>| matches!(it.what, Fault::Membership { .. });
         assert!((20..120).contains(&count(&|it| it.faults.iter().all(is_change))));
         assert_eq!(count(&|it| it.faults.iter().any(is_change)), plans.len());

@@ -10,7 +10,9 @@
 
 mod fault;
 mod generate;
+mod generate_moves;
 mod machines;
+mod moves;
 mod scenarios;
 mod shrink;
 mod text;
@@ -22,14 +24,15 @@ use serde::{Deserialize, Serialize};
 pub use fault::*;
 pub use generate::generate;
 pub use machines::{Cluster, Machine, MachineSet, PerMachine};
+pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
 pub use shrink::{Shrunk, shrink};
 use text::duration;
 
 /// The largest number of clusters in a plan.
-pub const CLUSTERS_MAX: u8 = 3;
+pub const CLUSTERS_MAX: u8 = 4;
 
 /// The largest number of machines in a plan.
-pub const MACHINES_MAX: u8 = 9;
+pub const MACHINES_MAX: u8 = 12;
 
 /// A plan. A field that is missing in the text has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +44,8 @@ pub struct Plan {
     /// How many clusters there are, 1 to [`CLUSTERS_MAX`]. All have the same size. If there are
     /// several, a shard map defines which of them owns a key.
     pub clusters: u8,
+    /// How keys move between the clusters, if there are several.
+    pub moves: MoveSettings,
     /// Voters of each cluster at the beginning, 1 to 7.
     pub voters: u8,
     /// Learners of each cluster at the beginning, 0 to 2. Only with [`Start::Formed`].
@@ -306,6 +311,7 @@ impl Default for Plan {
         Plan {
             seed: 0,
             clusters: 1,
+            moves: MoveSettings::default(),
             voters: 3,
             learners: 0,
             spares: 0,

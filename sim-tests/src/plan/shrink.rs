@@ -169,8 +169,9 @@ where
 
     /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
     fn reset_settings(&mut self, best: &mut Best) {
-        let changes: [fn(&mut Plan); 11] = [
+        let changes: [fn(&mut Plan); 12] = [
             |plan| plan.clusters = 1,
+            |plan| plan.moves = MoveSettings::default(),
             |plan| plan.settings = Settings::default(),
             |plan| plan.other_limits = None,
             |plan| plan.drift_ppm.clear(),

@@ -82,6 +82,9 @@ impl FromStr for Plan {
         if u32::from(MACHINES_MAX) < machines {
             return Err(format!("a plan has at most {MACHINES_MAX} machines, not {machines}"));
         }
+        if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
+            return Err("a plan has 4 to 8 slot bits, and at least one slot per move".to_owned());
+        }
         Ok(Plan { faults, ops, ..plan })
     }
 }
@@ -208,6 +211,7 @@ mod tests {
             r#""fault":"cut","links":{"from":["m1","m3"]},"lasts":"2s","flaps":"0s""#,
             r#""fault":"slow-disk","target":"m1","by":"1ms","lasts":"2s""#,
             r#""fault":"membership","target":"m2","change":"join-as-reader""#,
+            r#""fault":"shard-map","change":{"weight":["cluster2",3]}"#,
         ];
         for line in lines {
             let line = format!(r#"{{"at":"1s",{line}}}"#);
@@ -256,6 +260,7 @@ mod tests {
         assert!(error(r#"{"speed":3}"#).contains("unknown field `speed`"));
         assert!(error(r#"{"at":"1x","fault":"reset","target":"m1"}"#).contains("not a duration"));
         assert!(error(r#"{"voters":8}"#).contains("1 to 7"));
-        assert!(error(r#"{"voters":4,"clusters":3}"#).contains("9 machines"));
+        assert!(error(r#"{"voters":5,"clusters":3}"#).contains("12 machines"));
+        assert!(error(r#"{"moves":{"slots_per_move":0}}"#).contains("one slot per move"));
     }
 }

@@ -1,6 +1,6 @@
 //! Calls: the requests that simulated nodes are working on.
 
-use raft_core::types::Time;
+use raft_core::types::{Index, Time};
 
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{Cluster, Machine};
@@ -18,6 +18,8 @@ pub(super) enum Caller {
     Node(Machine, CallId),
     /// The operator who assigns keys to this cluster.
     Operator(Cluster),
+    /// The task of an operator, which waits for the result of the step with this id.
+    Task(CallId),
 }
 
 /// A request that a node is working on.
@@ -31,6 +33,8 @@ pub(super) struct ActiveCall<A: App> {
     /// For a write, the index of its entry. For a read, the last applied index of the state that
     /// was read.
     pub(super) at: LogIndex,
+    /// The index that the node had applied when the request arrived.
+    pub(super) applied_before: Index,
 }
 
 /// What an active call is waiting for. Times are on the simulator's global clock, not on a

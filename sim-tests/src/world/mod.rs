@@ -21,6 +21,7 @@ mod network;
 mod node_config;
 mod packet;
 mod queue;
+mod task;
 mod view;
 
 use std::any::Any;
@@ -40,7 +41,7 @@ use crate::observers::Observer;
 use crate::observers::marks::Marks;
 use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{CopyId, MachineEvent, TraceEvent};
-use crate::plan::{Cluster, Machine, PerMachine, Plan, Start};
+use crate::plan::{Cluster, Machine, MachineSet, PerMachine, Plan, Start};
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
 use call::{ActiveCall, CallId};
@@ -53,6 +54,7 @@ use network::Network;
 use node_config::{fresh_id, machine_of_node, storage_options};
 use packet::Packet;
 use queue::{Event, ProcessEvent, Queue};
+use task::ActiveTask;
 use view::WorldView;
 
 pub struct World<A: App> {
@@ -65,6 +67,8 @@ pub struct World<A: App> {
     network: Network,
     clients: Vec<Client<A>>,
     calls: BTreeMap<CallId, ActiveCall<A>>,
+    /// The tasks of leaders and operators, each by the id of its current step.
+    tasks: BTreeMap<CallId, ActiveTask<A>>,
     last_call: CallId,
     last_copy: CopyId,
     /// The packets in flight, indexed by the number in their `PacketArrived` event. `free_packets`
@@ -76,6 +80,8 @@ pub struct World<A: App> {
     /// The indexes in `plan.faults` of the triggered faults that are waiting for a process to reach
     /// a certain state.
     triggers: Vec<usize>,
+    /// The machines that have applied commands since the triggers were last looked at.
+    have_applied: MachineSet,
     /// For each node and cluster id: when the node last answered that it would form that cluster.
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
@@ -112,6 +118,8 @@ enum Phase {
     /// The faults are over. Each listed cluster has to serve again with a quorum, and then with all
     /// its members.
     Recovery(Vec<Recovery>),
+    /// All clusters have recovered. The moves between them have to end by this time.
+    LastMoves(Time),
     Done,
 }
 
@@ -144,12 +152,14 @@ impl<A: App> World<A> {
             network: Network::new(machines.into(), stream("network", 0)),
             clients: clients.map(Client::new).collect(),
             calls: BTreeMap::new(),
+            tasks: BTreeMap::new(),
             last_call: CallId(0),
             last_copy: CopyId(0),
             packets: Vec::new(),
             free_packets: Vec::new(),
             active_faults: vec![None; plan.faults.len()],
             triggers: Vec::new(),
+            have_applied: MachineSet::default(),
             agreed_at: BTreeMap::new(),
             memberships: plan.clusters().map(|_| Memberships::default()).collect(),
             progress: vec![ClusterProgress::default(); plan.clusters.into()],
@@ -299,6 +309,8 @@ impl<A: App> World<A> {
             Event::CheckHealing => self.check_healing(),
             Event::AssignKeys => self.assign_keys(),
             Event::Upkeep => self.upkeep(),
+            Event::Task(step) => self.step_task(step),
+            Event::CheckMoves => self.check_moves(),
         }
     }
 

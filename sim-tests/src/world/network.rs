@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_core::types::Time;
 
 use crate::observers::trace::Loss;
-use crate::plan::{LinkQuality, Links, MACHINES_MAX, Machine, Target};
+use crate::plan::{LinkQuality, Links, MACHINES_MAX, Machine, MachineSet, Target};
 use crate::rng::Rng;
 
 /// All directed links of a world.
@@ -25,8 +25,8 @@ pub(super) struct Network {
     faults: Vec<LinkFault>,
 }
 
-/// A set of links: link `i` is bit `i`.
-pub(super) type LinkSet = u128;
+/// A set of links: for each sender, the machines to which its links lead.
+pub(super) type LinkSet = [MachineSet; MACHINES_MAX as usize];
 
 #[derive(Clone, Copy, Debug)]
 struct LinkFault {
@@ -155,17 +155,18 @@ impl Network {
             }
         };
         let all = (0..self.machines as u8).map(Machine);
-        let pairs = all.clone().flat_map(|from| all.clone().map(move |to| (from, to)));
-        pairs
-            .filter(|(from, to)| from != to && is_chosen(*from, *to))
-            .fold(0, |set, (from, to)| set | 1 << self.link(from, to))
+        std::array::from_fn(|from| {
+            let from = Machine(from as u8);
+            all.clone().filter(|to| from != *to && is_chosen(from, *to)).collect()
+        })
     }
 
     /// Recomputes the quality of all links. A cut overrides any quality. If several faults set the
     /// quality of a link, the newest fault wins.
     fn update_quality(&mut self) {
         for (link, quality) in self.quality.iter_mut().enumerate() {
-            let mut effects = self.faults.iter().filter(|it| it.links >> link & 1 == 1);
+            let (from, to) = (link / self.machines, Machine((link % self.machines) as u8));
+            let mut effects = self.faults.iter().filter(|it| it.links[from].contains(to));
             let now = effects.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
                 LinkEffect::Quality(quality) => Some(quality),
                 LinkEffect::OpenCut => Some(before),

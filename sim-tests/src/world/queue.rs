@@ -40,6 +40,10 @@ pub(super) enum Event {
     AssignKeys,
     /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
+    /// The step of a task with this id has a result, or reaches its timeout.
+    Task(CallId),
+    /// Time to check whether all moves between the clusters have ended.
+    CheckMoves,
 }
 
 /// An event of one process. [`Event::code`] puts the discriminant into the hash of the run. The
@@ -97,6 +101,8 @@ impl Event {
             Event::CheckHealing => (24, 0),
             Event::AssignKeys => (21, 0),
             Event::Upkeep => (26, 0),
+            Event::Task(step) => (27, step.0 as u32),
+            Event::CheckMoves => (28, 0),
         };
         kind << 32 | u64::from(detail)
     }

@@ -1,9 +1,11 @@
 //! The arguments of `kv carp`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use kv_client::ServerUrl;
+use kv_service::units::{parse_duration, parse_size};
 
 use super::DistributionArgs;
 
@@ -11,12 +13,64 @@ use super::DistributionArgs;
 #[derive(Debug, Subcommand)]
 pub enum CarpCommand {
     /// Show the members of the shard map and how many slots they own
-    Show(MapFile),
+    Show(ShowArgs),
     /// Show which cluster owns a key, and which clusters come next in the ranking for its slot
     Route(RouteArgs),
-    /// Show which slots a change would move; changes nothing
+    /// Add an empty running cluster, and move its share of the slots to it
+    Add {
+        /// The cluster.
+        #[command(flatten)]
+        member: NewMember,
+        /// How to make the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Move all slots of a cluster to the others
+    Drain {
+        /// The cluster.
+        #[command(flatten)]
+        member: MemberName,
+        /// How to make the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Remove a drained cluster from the shard map
+    Remove {
+        /// The cluster.
+        #[command(flatten)]
+        member: MemberName,
+        /// How to make the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Change the weight of a cluster and move slots to match; a draining one becomes active again
+    Weight {
+        /// The cluster.
+        #[command(flatten)]
+        member: MemberWeight,
+        /// How to make the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Remove a cluster that is lost for good; its keys are lost
+    Forget(ForgetArgs),
+    /// Show how far the slots have moved
+    Moves(MovesArgs),
+    /// Set how much each cluster may send in a second while slots move
+    Limit {
+        /// A size such as 64MiB, or `off`
+        #[arg(value_name = "SIZE|off", value_parser = speed_limit)]
+        bytes_per_s: u64,
+    },
+    /// Suspend the moves
+    Pause,
+    /// Continue the moves after `pause`
+    Resume,
+    /// Give up the remaining moves; slots that have moved stay where they are now
+    Cancel(ChangeOptions),
+    /// Show which slots a change would move, also for a map in a file; changes nothing
     Plan(PlanArgs),
-    /// Install a shard map from a file written by `new` or `plan --out`, after showing what moves
+    /// Install a shard map from a file written by `new` or `plan --out`, and move slots to match
     Apply(ApplyArgs),
     /// Show how many keys each cluster holds
     Stats(StatsArgs),
@@ -37,6 +91,17 @@ pub struct MapFile {
     /// Read the shard map from this file instead of from the servers
     #[arg(long = "map", value_name = "FILE")]
     pub path: Option<PathBuf>,
+}
+
+/// `kv carp show`.
+#[derive(Debug, Parser)]
+pub struct ShowArgs {
+    /// Where to read the shard map from.
+    #[command(flatten)]
+    pub map: MapFile,
+    /// Also draw the owner and the target of each slot into this file
+    #[arg(long, value_name = "FILE")]
+    pub svg: Option<PathBuf>,
 }
 
 /// `kv carp route`.
@@ -62,6 +127,9 @@ pub struct PlanArgs {
     /// Write the changed shard map to this file
     #[arg(long, value_name = "FILE", global = true)]
     pub out: Option<PathBuf>,
+    /// Draw which cluster gives slots to which into this file
+    #[arg(long, value_name = "FILE", global = true)]
+    pub svg: Option<PathBuf>,
 }
 
 /// `kv carp apply`.
@@ -69,42 +137,103 @@ pub struct PlanArgs {
 pub struct ApplyArgs {
     /// A file with the new shard map
     pub file: PathBuf,
+    /// How to make the change.
+    #[command(flatten)]
+    pub options: ChangeOptions,
+}
+
+/// `kv carp forget`.
+#[derive(Debug, Parser)]
+pub struct ForgetArgs {
+    /// The name of the cluster
+    pub name: String,
+    /// Confirm that all keys of this cluster are given up
+    #[arg(long)]
+    pub accept_data_loss: bool,
+    /// How to make the change.
+    #[command(flatten)]
+    pub options: ChangeOptions,
+}
+
+/// `kv carp moves`.
+#[derive(Debug, Parser)]
+pub struct MovesArgs {
+    /// Show a progress bar until all slots have moved
+    #[arg(long)]
+    pub watch: bool,
+    /// How to follow the moves.
+    #[command(flatten)]
+    pub follow: FollowOptions,
+}
+
+/// The options of the commands that decide where slots go.
+#[derive(Debug, Parser)]
+pub struct ChangeOptions {
+    /// Only show what would move
+    #[arg(long)]
+    pub dry_run: bool,
     /// Do not ask for confirmation; without a terminal, kv never asks
     #[arg(short, long)]
     pub yes: bool,
+    /// Return when the change is decided, and let the slots move in the background
+    #[arg(long)]
+    pub no_wait: bool,
+    /// How to follow the moves.
+    #[command(flatten)]
+    pub follow: FollowOptions,
+}
+
+/// The options of the commands that follow moves.
+#[derive(Debug, Parser)]
+pub struct FollowOptions {
+    /// Stop waiting, with exit code 8, if nothing has moved for this long
+    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = parse_duration)]
+    pub stall_timeout: Duration,
+    /// The same as --format json
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// A change of the members of the shard map.
 #[derive(Debug, Subcommand)]
 pub enum ChangeCommand {
     /// Add a cluster, which gets its share of the slots
-    Add {
-        /// The permanent name of the cluster
-        name: String,
-        /// The URLs of its nodes
-        #[arg(long = "url", value_name = "URL,...", value_delimiter = ',', required = true)]
-        urls: Vec<ServerUrl>,
-        /// How many slots it gets, relative to the weights of the others
-        #[arg(long, default_value_t = 1)]
-        weight: u32,
-    },
+    Add(NewMember),
     /// Take all slots from a cluster
-    Drain {
-        /// The name of the cluster
-        name: String,
-    },
+    Drain(MemberName),
     /// Remove a drained cluster from the shard map
-    Remove {
-        /// The name of the cluster
-        name: String,
-    },
+    Remove(MemberName),
     /// Change the weight of a cluster; a draining one becomes active again
-    Weight {
-        /// The name of the cluster
-        name: String,
-        /// How many slots it gets, relative to the weights of the others
-        weight: u32,
-    },
+    Weight(MemberWeight),
+}
+
+/// A cluster to add.
+#[derive(Debug, Parser)]
+pub struct NewMember {
+    /// The permanent name of the cluster
+    pub name: String,
+    /// The URLs of its nodes
+    #[arg(long = "url", value_name = "URL,...", value_delimiter = ',', required = true)]
+    pub urls: Vec<ServerUrl>,
+    /// How many slots it gets, relative to the weights of the others
+    #[arg(long, default_value_t = 1)]
+    pub weight: u32,
+}
+
+/// A cluster in the shard map.
+#[derive(Debug, Parser)]
+pub struct MemberName {
+    /// The name of the cluster
+    pub name: String,
+}
+
+/// A cluster in the shard map, with its new weight.
+#[derive(Debug, Parser)]
+pub struct MemberWeight {
+    /// The name of the cluster
+    pub name: String,
+    /// How many slots it gets, relative to the weights of the others
+    pub weight: u32,
 }
 
 /// `kv carp stats`.
@@ -177,6 +306,17 @@ pub enum DraftCommand {
         #[arg(long, default_value = "kv")]
         name: String,
     },
+}
+
+/// The servers take 0 for no limit. Here it is refused, because it reads like a pause.
+fn speed_limit(text: &str) -> Result<u64, String> {
+    if text == "off" {
+        return Ok(0);
+    }
+    match parse_size(text.strip_suffix("/s").unwrap_or(text))? {
+        0 => Err("use `off` for no limit, or kv carp pause to suspend the moves".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 fn member_spec(text: &str) -> Result<MemberSpec, String> {

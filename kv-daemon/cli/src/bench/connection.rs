@@ -2,7 +2,8 @@
 //!
 //! Requests bypass the client library, so that the benchmark measures the server and not the
 //! client. Each request is prepared as bytes in which only the digits of the key change, and only
-//! the necessary parts of an answer are parsed. There are no retries and no redirects.
+//! the necessary parts of an answer are parsed. There are no redirects: a server forwards a key
+//! that has moved.
 
 use std::io;
 

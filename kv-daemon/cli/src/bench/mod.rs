@@ -20,6 +20,7 @@ use kv_client::pool::Call;
 use kv_service::request::ReadLevel;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
+use tokio::sync::watch;
 
 use self::results::{Latencies, Results, per_second};
 use self::schedule::Schedule;
@@ -38,6 +39,9 @@ const KEY_PREFIX: &str = "bench/";
 
 /// How often the progress line is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often the shard map is fetched, so that requests follow slots that move.
+const MAP_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let targets = Arc::new(targets(session).await?);
@@ -171,7 +175,7 @@ fn workload_of(
 ) -> Workload {
     Workload {
         client: session.client.clone(),
-        targets: Arc::clone(targets),
+        targets: watch::Sender::new(Arc::clone(targets)),
         schedule,
         key_prefix: KEY_PREFIX,
         keys: args.keys,
@@ -210,6 +214,7 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
     let results = tokio::select! {
         results = gathered => results?,
         never = progress => match never {},
+        never = follow_shard_map(session, &workload) => match never {},
     };
     let took = begin.elapsed();
     session.show_progress("");
@@ -220,6 +225,20 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
         not_started: workload.schedule.not_started(),
         cpu: cpu_time().saturating_sub(cpu),
     })
+}
+
+/// Gives the clients new targets whenever the shard map has changed.
+async fn follow_shard_map(session: &Session, workload: &Workload) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(MAP_INTERVAL).await;
+        let known = workload.targets.borrow().epoch();
+        if let Ok(Some(map)) = session.client.shard_map().await
+            && known != Some(map.epoch())
+            && let Ok(targets) = Targets::sharded(map)
+        {
+            workload.targets.send_replace(Arc::new(targets));
+        }
+    }
 }
 
 /// Updates the progress line; Ctrl-C stops the schedule.

@@ -1,13 +1,14 @@
 //! The clients of the benchmark. Each sends one request at a time, to a server of the cluster that
-//! owns the key.
+//! owns the key, according to the newest shard map.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use carp::ShardMap;
 use carp::spread::splitmix64;
+use carp::{Epoch, ShardMap};
 use kv_client::{Client, ServerUrl};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{self, Connection, Request};
@@ -15,15 +16,16 @@ use super::results::Results;
 use super::schedule::Schedule;
 use crate::shard_map;
 
-/// How long a client waits after a failed connection attempt, so that it does not retry in a tight
-/// loop.
-const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// How long a client waits after a failed connection attempt, or for a key that is moving, so that
+/// it does not retry in a tight loop.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The settings and counters that all clients share.
 pub struct Workload {
     /// Opens the connections.
     pub client: Client,
-    pub targets: Arc<Targets>,
+    /// Replaced when the shard map changes.
+    pub targets: watch::Sender<Arc<Targets>>,
     /// Decides when requests start.
     pub schedule: Schedule,
     /// All keys begin with this.
@@ -77,6 +79,11 @@ impl Targets {
         Ok(Targets { clusters, owners: Some(Owners { map, by_slot }) })
     }
 
+    /// The epoch of the shard map; `None` for a single cluster.
+    pub fn epoch(&self) -> Option<Epoch> {
+        self.owners.as_ref().map(|owners| owners.map.epoch())
+    }
+
     pub fn server_count(&self) -> usize {
         self.clusters.iter().map(Vec::len).sum()
     }
@@ -96,16 +103,17 @@ impl Targets {
 pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
     let mut results = Results::default();
     let mut random = Random::new(number);
-    let mut connections: Vec<ClusterConnection> = workload
-        .targets
-        .clusters
-        .iter()
-        .map(|servers| ClusterConnection::new(servers, number))
-        .collect();
+    let mut newest = workload.targets.subscribe();
+    let mut targets = Arc::clone(&newest.borrow_and_update());
+    let mut connections = connections_to(&targets, number, Vec::new());
     while let Some(start) = workload.schedule.next().await {
+        if newest.has_changed().unwrap_or(false) {
+            targets = Arc::clone(&newest.borrow_and_update());
+            connections = connections_to(&targets, number, connections);
+        }
         let key = start.key.unwrap_or_else(|| random.below(workload.keys));
         let is_read = random.fraction() < workload.read_ratio;
-        let connection = &mut connections[workload.targets.cluster_of(workload.key_prefix, key)];
+        let connection = &mut connections[targets.cluster_of(workload.key_prefix, key)];
         match connection.ask(&workload, is_read, key).await {
             Ok(found) => {
                 let latencies = if is_read { &mut results.reads } else { &mut results.writes };
@@ -120,6 +128,20 @@ pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
         }
     }
     results
+}
+
+/// A connection to each cluster. Those in `old` are kept if their cluster has the same servers.
+fn connections_to(
+    targets: &Targets,
+    client: usize,
+    mut old: Vec<ClusterConnection>,
+) -> Vec<ClusterConnection> {
+    let connection =
+        |servers: &Vec<ServerUrl>| match old.iter().position(|it| it.servers == *servers) {
+            Some(at) => old.swap_remove(at),
+            None => ClusterConnection::new(servers, client),
+        };
+    targets.clusters.iter().map(connection).collect()
 }
 
 /// The connection of a client to one cluster.
@@ -146,7 +168,16 @@ impl ClusterConnection {
 
     /// Sends a request. Returns whether the key exists, or the kind of the error.
     async fn ask(&mut self, workload: &Workload, is_read: bool, key: u64) -> Result<bool, String> {
-        let result = timeout(workload.timeout, self.exchange(workload, is_read, key)).await;
+        // Waiting for the end of a move is not a failure, but counts as latency.
+        let exchange = async {
+            loop {
+                match self.exchange(workload, is_read, key).await {
+                    Ok(answer) if answer.problem == "moving" => sleep(RETRY_DELAY).await,
+                    result => return result,
+                }
+            }
+        };
+        let result = timeout(workload.timeout, exchange).await;
         let answer = result.unwrap_or_else(|_| Err("timeout".to_owned()));
         match answer {
             Ok(connection::Answer { status: 200..300, .. }) => Ok(true),
@@ -175,7 +206,7 @@ impl ClusterConnection {
             None => {
                 let server = &self.servers[self.server_index % self.servers.len()];
                 let Ok(connection) = Connection::open(&workload.client, server).await else {
-                    sleep(RECONNECT_DELAY).await;
+                    sleep(RETRY_DELAY).await;
                     return Err("cannot connect".to_owned());
                 };
                 let token = workload.client.settings().token.as_deref();

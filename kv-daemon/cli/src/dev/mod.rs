@@ -2,7 +2,7 @@
 //! `status` shows them. `certs` makes certificates, also for nodes on other machines.
 //!
 //! All files of the clusters are in one directory: a data directory for each node, `carp.json` (the
-//! shard map, if there are several clusters), `log` (the output of all nodes), and `dev.json`
+//! first shard map, if there are several clusters), `log` (the output of all nodes), and `dev.json`
 //! (ports and processes). The nodes run this same executable, as `kv serve`, so they always have
 //! the same build. They stop when the `kv dev up` that started them ends, even if it is killed.
 

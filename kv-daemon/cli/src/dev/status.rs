@@ -78,8 +78,8 @@ pub fn print_ready(session: &Session, dir: &Path, layout: &Layout) -> Result<(),
     );
     if 1 < layout.clusters.len() {
         hints += &format!(
-            "    kv{port} carp show\n    kv{port} carp plan add z --url http://127.0.0.1:9999\n\
-             The shard map is in {}.\n",
+            "    kv{port} carp show\n    kv{port} carp weight a 2\n\
+             The first shard map is in {}.\n",
             dir.join(MAP_FILE).display()
         );
     }

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use kv_client::ServerUrl;
 use kv_client::pool::Call;
-use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::layout::{Layout, MAP_FILE};
@@ -131,7 +130,7 @@ async fn wait_until_ready(
 ) -> Result<(), CliError> {
     let end = Instant::now() + READY_TIMEOUT;
     for (_, node) in layout.nodes() {
-        while !is_ready_with_all_slots(session, &node.url(), layout.clusters.len()).await {
+        while !is_ready_with_map(session, &node.url(), layout.clusters.len()).await {
             if let Some(message) = log_ended(nodes, log) {
                 return Err(CliError::other(format!("{message}; its output is in the log")));
             }
@@ -147,21 +146,13 @@ async fn wait_until_ready(
     Ok(())
 }
 
-/// Whether a node accepts requests and, if there are several clusters, its cluster serves all the
-/// slots (groups of keys) that the shard map assigns to it.
-async fn is_ready_with_all_slots(session: &Session, server: &ServerUrl, clusters: usize) -> bool {
-    if !status::is_ready(session, server).await {
-        return false;
-    }
-    if clusters < 2 {
-        return true;
-    }
-    let Ok(reply) = session.client.request_from(server, Call::get("/carp/stats?top=0")).await
-    else {
-        return false;
+/// Whether a node accepts requests and, if there are several clusters, has their shard map.
+async fn is_ready_with_map(session: &Session, server: &ServerUrl, clusters: usize) -> bool {
+    let has_map = async || {
+        let reply = session.client.request_from(server, Call::get("/carp")).await;
+        reply.is_ok_and(|reply| reply.status.is_success())
     };
-    let stats: Option<Value> = serde_json::from_slice(&reply.body).ok();
-    reply.status.is_success() && stats.is_some_and(|stats| stats["slots_importing"] == 0)
+    status::is_ready(session, server).await && (clusters < 2 || has_map().await)
 }
 
 /// Logs which nodes have ended since the last call. Returns the message about the last of them.

@@ -7,12 +7,7 @@ use carp::draft::key_hash;
 use carp::spread::KeyFamily;
 
 use super::{KeyCounts, LoadByMemberCount, Placement};
-use crate::svg::{Anchor, Svg};
-
-const WIDTH: f64 = 860.0;
-
-/// The number of colors for members: the classes `owner-0` to `owner-7`.
-const COLORS: usize = 8;
+use crate::svg::{Anchor, COLORS, Svg, WIDTH, grouped, round_step};
 
 /// The area of a plot within its chart.
 struct Frame {
@@ -206,36 +201,4 @@ pub fn sizes(sizes: &[LoadByMemberCount], keys: u32) -> String {
         }
     }
     svg.finish()
-}
-
-/// The distance between grid lines: 1, 2 or 5 times a power of ten, at least `min` and at least 1.
-fn round_step(min: f64) -> f64 {
-    let power = 10f64.powf(min.max(1.0).log10().floor());
-    let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| min <= factor * power);
-    factor.unwrap_or(10.0) * power
-}
-
-/// The number with a comma between groups of three digits.
-fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if 0 < at && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_are_round_and_grouped() {
-        let steps = [0.3, 1.0, 1.5, 30.0, 51_000.0].map(round_step);
-        assert_eq!(steps, [1.0, 1.0, 2.0, 50.0, 100_000.0]);
-        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
-    }
 }

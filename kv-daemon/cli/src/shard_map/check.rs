@@ -1,5 +1,6 @@
 //! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps. Exit
-//! code 8 if they differ or if a node does not answer.
+//! code 8 if they differ or if a node does not answer. While slots move, the map changes all the
+//! time, so a node may lag behind as long as it has the same plan.
 
 use carp::ShardMap;
 use futures_util::future::join_all;
@@ -10,6 +11,8 @@ use serde_json::json;
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table};
 use crate::session::Session;
+
+const SAME_PLAN: &str = "same plan; slots are moving";
 
 pub async fn check(session: &Session) -> Result<(), CliError> {
     let newest = super::load(session, None).await?;
@@ -32,10 +35,11 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
         let result = match copy {
             Ok(copy) if copy == newest => "same".to_owned(),
             Ok(copy) if copy.epoch() == newest.epoch() => "differs, with the same epoch".to_owned(),
+            Ok(copy) if has_same_plan(copy, newest) => SAME_PLAN.to_owned(),
             Ok(copy) => format!("outdated; {} slots have moved since", copy.diff(newest).len()),
             Err(why) => why.clone(),
         };
-        let agrees = result == "same";
+        let agrees = result == "same" || result == SAME_PLAN;
         wrong += usize::from(!agrees);
         let epoch = copy.as_ref().ok().map(ShardMap::epoch);
         found.push(json!({
@@ -49,8 +53,9 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     output::print_data(session.format, &table, &document)?;
     if wrong == 0 {
         session.note(format!(
-            "all {} nodes have the shard map of epoch {}",
+            "all {} nodes have the {} of epoch {}",
             nodes.len(),
+            if newest.slots_left() == 0 { "shard map" } else { "plan" },
             newest.epoch()
         ));
         return Ok(());
@@ -62,6 +67,13 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
             nodes.len()
         ),
     ))
+}
+
+/// Whether slots are moving, and both maps have the same members and targets.
+fn has_same_plan(copy: &ShardMap, newest: &ShardMap) -> bool {
+    newest.slots_left() != 0
+        && copy.members() == newest.members()
+        && newest.slots().all().all(|slot| copy.target(slot) == newest.target(slot))
 }
 
 async fn fetch_map(session: &Session, server: &ServerUrl) -> Result<ShardMap, String> {

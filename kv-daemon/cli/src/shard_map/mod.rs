@@ -1,11 +1,15 @@
 //! `kv carp`: the commands for the shard map, which assigns slots (groups of keys) to members
-//! (clusters). Each command has its own file; only `apply` changes a map that is in use.
+//! (clusters). Only the commands in `change` alter a map that is in use.
 
-mod apply;
+mod change;
+mod charts;
 mod check;
 mod draft;
+mod moves;
 mod new;
 mod plan;
+mod preview;
+mod progress;
 mod route;
 mod show;
 mod stats;
@@ -14,20 +18,38 @@ pub use new::pretty_json;
 
 use std::path::Path;
 
-use carp::{Member, MemberId, ShardMap};
+use carp::{Change, Member, MemberId, PlanError, ShardMap};
 use kv_client::ServerUrl;
 
-use crate::args::CarpCommand;
+use crate::args::{CarpCommand, ChangeCommand};
 use crate::distribution::distribution;
 use crate::exit::CliError;
 use crate::session::Session;
 
 pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError> {
     match command {
-        CarpCommand::Show(map) => show::show(session, &map).await,
+        CarpCommand::Show(args) => show::show(session, &args).await,
         CarpCommand::Route(args) => route::route(session, &args).await,
         CarpCommand::Plan(args) => plan::plan(session, args).await,
-        CarpCommand::Apply(args) => apply::apply(session, &args).await,
+        CarpCommand::Add { member, options } => {
+            change::members(session, ChangeCommand::Add(member), &options).await
+        }
+        CarpCommand::Drain { member, options } => {
+            change::members(session, ChangeCommand::Drain(member), &options).await
+        }
+        CarpCommand::Remove { member, options } => {
+            change::members(session, ChangeCommand::Remove(member), &options).await
+        }
+        CarpCommand::Weight { member, options } => {
+            change::members(session, ChangeCommand::Weight(member), &options).await
+        }
+        CarpCommand::Forget(args) => change::forget(session, &args).await,
+        CarpCommand::Apply(args) => change::apply(session, &args).await,
+        CarpCommand::Moves(args) => moves::moves(session, &args).await,
+        CarpCommand::Limit { bytes_per_s } => change::limit(session, bytes_per_s).await,
+        CarpCommand::Pause => change::pause(session).await,
+        CarpCommand::Resume => change::resume(session).await,
+        CarpCommand::Cancel(options) => change::cancel(session, &options).await,
         CarpCommand::Stats(args) => stats::stats(session, &args).await,
         CarpCommand::Check => check::check(session).await,
         CarpCommand::Distribution(args) => distribution(session, &args),
@@ -57,6 +79,13 @@ pub fn read_file(path: &Path, in_force: Option<&ShardMap>) -> Result<ShardMap, C
     map.map_err(|error| CliError::file(path, error))
 }
 
+/// Writes a file, and tells the user that it has `what`.
+fn write_file(session: &Session, what: &str, path: &Path, text: &str) -> Result<(), CliError> {
+    std::fs::write(path, text).map_err(|error| CliError::file(path, error))?;
+    session.note(format!("{what} is in {}", path.display()));
+    Ok(())
+}
+
 /// For each slot the index of its owner in `names`; `None` if some owner is not in `names`.
 pub fn slot_owners(map: &ShardMap, names: &[&str]) -> Option<Vec<usize>> {
     let index = |slot| {
@@ -71,14 +100,31 @@ pub fn servers(member: &Member) -> Vec<ServerUrl> {
     member.urls.iter().filter_map(|url| url.parse().ok()).collect()
 }
 
-/// A member from its arguments on the command line.
-fn member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
-    let id = MemberId::new(name).ok_or_else(|| {
+/// A change of the members from its arguments on the command line.
+fn change_of(command: ChangeCommand) -> Result<Change, CliError> {
+    Ok(match command {
+        ChangeCommand::Add(new) => Change::Add(member(&new.name, &new.urls, new.weight)?),
+        ChangeCommand::Drain(member) => Change::Drain(member_id(&member.name)?),
+        ChangeCommand::Remove(member) => Change::Remove(member_id(&member.name)?),
+        ChangeCommand::Weight(member) => Change::Weight(member_id(&member.name)?, member.weight),
+    })
+}
+
+fn impossible(error: PlanError) -> CliError {
+    CliError::other(format!("this change is not possible: {error}"))
+}
+
+fn member_id(name: &str) -> Result<MemberId, CliError> {
+    MemberId::new(name).ok_or_else(|| {
         CliError::usage(format!(
             "`{name}` is not a valid name; use 1 to 128 of the characters a-z A-Z 0-9 . - _ :"
         ))
-    })?;
-    let mut member = Member::new(id, urls.iter().map(ServerUrl::to_string).collect());
+    })
+}
+
+/// A member from its arguments on the command line.
+fn member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
+    let mut member = Member::new(member_id(name)?, urls.iter().map(ServerUrl::to_string).collect());
     member.weight = weight;
     member.validate().map_err(|error| CliError::usage(error.to_string()))?;
     Ok(member)

@@ -6,6 +6,7 @@
 
 pub mod lease;
 pub mod members;
+pub mod shard_map;
 pub mod transaction;
 pub mod transaction_result;
 
@@ -137,7 +138,7 @@ fn bytes_entry<M: SerializeMap>(
 impl<'a> Serialize for PageJson<'a> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        let Listed { shape, items, next, count, revision } = self.listed;
+        let Listed { shape, items, next, count, revision, .. } = self.listed;
         if *shape != ListShape::Count {
             let with_value = *shape == ListShape::Items;
             let item = |(key, record): &'a (Bytes, Record)| ItemJson {
@@ -330,7 +331,7 @@ mod tests {
         ];
         let json = |shape| {
             let (items, next) = (items.clone(), Some("z".into()));
-            let listed = Listed { shape, items, count: 2, next, revision: 9 };
+            let listed = Listed { shape, items, count: 2, next, revision: 9, slots_digest: 0 };
             let page = PageJson { listed: &listed, cluster: None, encoding: ValueEncoding::Text };
             serde_json::to_string(&page).unwrap()
         };

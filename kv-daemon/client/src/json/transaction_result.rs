@@ -138,7 +138,7 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
                     None => None,
                 };
                 let shape = ListShape::default();
-                let listed = Listed { shape, items, next, count, revision };
+                let listed = Listed { shape, items, next, count, revision, slots_digest: 0 };
                 OperationResult::Listed(Box::new(listed))
             }
             Received::Transaction { succeeded, results } => {

@@ -14,7 +14,7 @@
 //!   time a lease has left.
 //! - A request for a key that another cluster owns is forwarded to that cluster. A client that
 //!   keeps its own shard map is told the owner instead. The shard map of this node may be outdated,
-//!   so the store checks ownership again.
+//!   so the store checks ownership again. During the last steps of a move, the request waits.
 //! - Waiting for a leader is bounded by [`LEADER_WAIT_MAX`] and the deadline, forwarding by
 //!   [`HOPS_MAX`].
 //!
@@ -43,14 +43,16 @@ use raft_core::proposals::{self, UnknownCause};
 use raft_core::types::{Index, Term, Time};
 
 pub use self::interface::{Forwarded, Input, Limits, Phase, Step, View};
-use crate::destination::{Destination, destination};
+use crate::destination::{Arrival, Destination, destination};
 use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
+use crate::sharding::{ShardAnswer, ShardRequest};
 use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::{Command, Reply, encode_compact};
-use crate::store::ownership::{ShardCommand, WrongCluster};
+use crate::store::moves::MoveCommand;
+use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, LeaseCommand, Store};
 
@@ -67,12 +69,19 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// retry comes earlier if another leader becomes known.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// The pause before a retry while the key is in the last steps of a move, which take a few commits.
+/// After [`MOVE_PAUSES_MAX`] such pauses, [`RETRY_PAUSE`] is used instead.
+const MOVE_PAUSE: Duration = Duration::from_millis(2);
+const MOVE_PAUSES_MAX: u8 = 50;
+
 /// The state of one request while a node serves it.
 #[derive(Debug)]
 pub struct Call {
     request: Request,
     deadline: Time,
     hops: u8,
+    /// How often the call has waited for a move, up to [`MOVE_PAUSES_MAX`].
+    move_pauses: u8,
     limits: Limits,
     /// The epoch of the client's own shard map, if it keeps one.
     client_epoch: Option<u64>,
@@ -108,6 +117,7 @@ impl Call {
             request,
             deadline,
             hops,
+            move_pauses: 0,
             limits,
             client_epoch: None,
             target_cluster: None,
@@ -127,6 +137,11 @@ impl Call {
     /// The request.
     pub fn request(&self) -> &Request {
         &self.request
+    }
+
+    /// Whether the request has had to wait because its key was moving to another cluster.
+    pub fn has_waited_for_move(&self) -> bool {
+        0 < self.move_pauses
     }
 
     /// The time by which the client wants an answer.
@@ -167,10 +182,14 @@ impl Call {
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
         match &self.request {
             Request::Lease { action, key, .. } => {
-                if let Some(key) = key {
-                    store.get(key).ok()?;
-                }
-                Some(self.read_lease(action, now, store).map_err(Failure::without_outcome))
+                let is_served = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
+                // The lease may move away while it is read, so ownership is checked afterwards too.
+                let answer = is_served().then(|| self.read_lease(action, now, store))?;
+                is_served().then_some(answer.map_err(Failure::without_outcome))
+            }
+            Request::Shard(request) => {
+                let answer = request.read(&store.view());
+                Some(answer.map(Answer::Shard).map_err(Failure::without_outcome))
             }
             Request::Get { key, revision: None, .. } => {
                 let (record, revision) = store.get(key).ok()?;
@@ -275,9 +294,12 @@ impl Call {
         if view.phase == Phase::Stopping {
             return self.fail(Reason::ShuttingDown, Outcome::NotApplied);
         }
-        // Only clients are redirected, not nodes that forward a request for them.
-        let client_epoch = self.client_epoch.filter(|_| self.hops == 0);
-        match view.ownership.map(|ownership| destination(ownership, &self.request, client_epoch)) {
+        let arrival = Arrival {
+            client_epoch: self.client_epoch,
+            is_forwarded: 0 < self.hops,
+            has_waited: self.move_pauses == MOVE_PAUSES_MAX,
+        };
+        match view.ownership.map(|ownership| destination(ownership, &self.request, arrival)) {
             None | Some(Destination::ThisCluster) => {}
             Some(Destination::Redirect(moved)) => {
                 return self.fail(Reason::Moved(moved), Outcome::NotApplied);
@@ -286,12 +308,10 @@ impl Call {
                 let target = Some(cluster.clone());
                 return self.forward(target, |hops| Step::ForwardToCluster { cluster, urls, hops });
             }
-            Some(Destination::Importing) => return self.retry_later(now, Reason::Importing),
+            Some(Destination::Moving) => return self.wait_for_move(now),
             Some(Destination::Nowhere(reason)) => return self.fail(reason, Outcome::NotApplied),
         }
-        if let Request::Get { level: ReadLevel::Stale { max_stale }, .. }
-        | Request::List { level: ReadLevel::Stale { max_stale }, .. } = self.request
-        {
+        if let ReadLevel::Stale { max_stale } = self.request.read_level() {
             return self.read_stale(now, view, max_stale);
         }
         let Some(leader) = view.leader else {
@@ -317,8 +337,14 @@ impl Call {
         let command = match &self.request {
             Request::SetMap { cluster, text } => {
                 let (cluster, text) = (cluster.clone(), text.clone());
-                ShardCommand::SetMap { cluster, text }.encode()
+                SetMap { cluster, text }.encode()
             }
+            Request::Shard(request) => match &**request {
+                ShardRequest::Export(id, step) => {
+                    MoveCommand::Export(id.clone(), step.clone()).encode()
+                }
+                _ => unreachable!("only writes are proposed"),
+            },
             Request::Transaction { command, .. } => command.clone(),
             Request::Compact { revision } => encode_compact(*revision),
             Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
@@ -364,11 +390,15 @@ impl Call {
 
     fn proposed(&mut self, now: Time, view: &View<'_>, outcome: proposals::Outcome<Reply>) -> Step {
         match outcome {
-            // The shard map changed after the command was proposed. `view` has the new one.
+            // The slot moved after the command was proposed. `view` has its new owner.
             proposals::Outcome::Applied {
                 reply: Reply::WrongCluster(WrongCluster::Elsewhere),
                 ..
             } => self.attempt(now, view),
+            proposals::Outcome::Applied {
+                reply: Reply::WrongCluster(WrongCluster::Frozen),
+                ..
+            } => self.wait_for_move(now),
             proposals::Outcome::Applied { reply, .. } => self.applied(reply),
             proposals::Outcome::Refused(refusal) => self.refused(now, view, refusal),
             proposals::Outcome::NotApplied if self.deadline <= now => {
@@ -485,8 +515,16 @@ impl Call {
         self.wait(now, pause, Reason::NoLeader)
     }
 
-    /// Retries after a short pause, because another cluster is unreachable or has not finished
-    /// handing the key over to this cluster.
+    /// Retries when the move of the key's slot may have ended.
+    fn wait_for_move(&mut self, now: Time) -> Step {
+        if self.move_pauses == MOVE_PAUSES_MAX {
+            return self.retry_later(now, Reason::Moving);
+        }
+        self.move_pauses += 1;
+        self.wait(now, MOVE_PAUSE, Reason::Moving)
+    }
+
+    /// Retries after a short pause, because another cluster is unreachable or slow.
     fn retry_later(&mut self, now: Time, reason: Reason) -> Step {
         self.wait(now, RETRY_PAUSE, reason)
     }
@@ -565,13 +603,14 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::WrongCluster(WrongCluster::SeveralClusters(owners)) => {
             Err(Reason::SeveralClusters { owners })
         }
-        Reply::WrongCluster(WrongCluster::Elsewhere) => {
-            unreachable!("the request is sent to the other cluster")
+        Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
+            unreachable!("the request is tried again")
         }
+        Reply::Export(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
         Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
         Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
         Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
-        Reply::Forgotten | Reply::Checkpoint | Reply::HandoffsCompleted { .. } => {
+        Reply::Forgotten | Reply::Checkpoint | Reply::Import { .. } => {
             unreachable!("no request has this command")
         }
     }
@@ -617,6 +656,7 @@ fn is_answer_to(request: &Request, answer: &Answer) -> bool {
         | (Request::Lease { action: LeaseAction::List { .. }, .. }, Answer::Leases(_))
         | (Request::List { .. }, Answer::Listed(_))
         | (Request::SetMap { .. }, Answer::MapSet { .. })
+        | (Request::Shard(_), Answer::Shard(_))
         | (Request::Compact { .. }, Answer::Compacted { .. }) => true,
         (
             _,
@@ -631,6 +671,7 @@ fn is_answer_to(request: &Request, answer: &Answer) -> bool {
             | Answer::Leases(_)
             | Answer::Listed(_)
             | Answer::MapSet { .. }
+            | Answer::Shard(_)
             | Answer::Compacted { .. },
         ) => false,
     }

@@ -6,16 +6,21 @@
 //! The leader proposes to forget them after [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR).
 //! The store never forgets an answer early to make room: when full, it refuses new writes that have
 //! a retry key.
+//!
+//! When a slot moves, the destination gets a copy of each answer whose first key is in that slot.
+//! A repeated write is sent to the cluster that owns its first key, so it finds the answer there.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::ordered_map::OrderedMap;
+use super::record::Key;
 use crate::reader::{Reader, put_varint};
 use crate::request::{OperationResult, RETRY_KEY_BYTES_MAX, TransactionResult};
 use crate::store::command::Reply;
@@ -49,20 +54,25 @@ const ANSWER_BYTES: u64 = 200;
 pub(crate) struct Answers {
     by_key: OrderedMap<RetryKey, Answered>,
     /// The same keys in the order in which they were answered.
-    by_index: OrderedMap<(u64, RetryKey), ()>,
+    by_index: OrderedMap<AnswerPosition, ()>,
     bytes: u64,
 }
 
 /// Up to 128 bytes that a client has chosen.
-type RetryKey = super::record::Key;
+pub(crate) type RetryKey = Key;
+
+/// The place of an answer in the order in which the answers were kept.
+pub(crate) type AnswerPosition = (u64, RetryKey);
 
 /// A write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Answered {
-    /// The index of the write's log entry.
+    /// The index of the log entry with the write, or with the copy from another cluster.
     index: u64,
     /// The XXH64 of the command, to detect a different command with the same retry key.
     command: u64,
+    /// The part of the write's first key that decides its slot; `None` if the write has no key.
+    pub routing_key: Option<Key>,
     /// Shared, so that copying a part of the map, or taking a snapshot, copies no results.
     reply: Arc<StoredReply>,
 }
@@ -75,17 +85,8 @@ enum StoredReply {
     LeasesEnded { deleted: u64, revision: u64 },
 }
 
-/// The answers as they are stored in a snapshot.
-pub(crate) type StoredAnswers = Vec<(Bytes, Answered)>;
-
-/// A retry key that is encoded as one string of bytes. serde would encode a slice byte by byte.
-pub(crate) struct KeyBytes<'a>(&'a [u8]);
-
-impl Serialize for KeyBytes<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
-    }
-}
+/// Answers as they are stored in a snapshot, or sent to another cluster.
+pub(crate) type StoredAnswers = Vec<(RetryKey, Answered)>;
 
 /// Whether the kept answer includes the values that the write has read. For a put or delete the
 /// values are omitted: if the condition fails, the client only gets the revision.
@@ -160,6 +161,7 @@ impl Answers {
         &mut self,
         retry_key: &[u8],
         command: u64,
+        routing_key: Option<Key>,
         index: Index,
         reply: &Reply,
         keeps_values: bool,
@@ -176,8 +178,38 @@ impl Answers {
         }
         self.insert(
             RetryKey::new(retry_key),
-            Answered { index: index.0, command, reply: Arc::new(reply) },
+            Answered { index: index.0, command, routing_key, reply: Arc::new(reply) },
         );
+    }
+
+    /// Keeps a copy of an answer of another cluster, which the entry with this index has brought.
+    /// If the retry key is in use here, a retry gets this cluster's answer, or is refused as a
+    /// different write. In both cases it is not carried out twice.
+    pub fn keep_copy(&mut self, key: RetryKey, answered: Answered, index: Index) {
+        let answered = match self.by_key.remove(&key) {
+            Some(own) => {
+                self.bytes -= own.bytes(&key);
+                self.by_index.remove(&(own.index, key.clone()));
+                own
+            }
+            None => answered,
+        };
+        self.insert(key, Answered { index: index.0, ..answered });
+    }
+
+    /// Whether answers of other clusters can be kept. They get more room than new answers, so that
+    /// clients which fill the table do not stop a move.
+    pub fn has_room_for_copies(&self) -> bool {
+        self.bytes < 4 * BYTES_MAX
+    }
+
+    /// The answers that were kept after this one, the oldest first.
+    pub fn after(
+        &self,
+        position: Option<&AnswerPosition>,
+    ) -> impl Iterator<Item = (&AnswerPosition, &Answered)> {
+        let positions = self.by_index.range(position.map_or(Bound::Unbounded, Bound::Excluded));
+        positions.filter_map(|(position, ())| Some((position, self.by_key.get(&position.1)?)))
     }
 
     fn insert(&mut self, key: RetryKey, answered: Answered) {
@@ -210,9 +242,9 @@ impl Answers {
     }
 
     /// The answers for a snapshot. They are encoded like [`StoredAnswers`], but not copied.
-    pub fn to_stored(&self) -> Vec<(KeyBytes<'_>, &Answered)> {
+    pub fn to_stored(&self) -> Vec<(&RetryKey, &Answered)> {
         let mut stored = Vec::with_capacity(self.by_key.len());
-        stored.extend(self.by_key.iter().map(|(key, answer)| (KeyBytes(key.as_bytes()), answer)));
+        stored.extend(&self.by_key);
         stored
     }
 
@@ -223,17 +255,23 @@ impl Answers {
         for (key, answered) in stored {
             // Refuse duplicates: `bytes` would count both answers, but `forget` would subtract only
             // one.
-            if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) || answers.contains(&key) {
+            if !is_retry_key(&key) || answers.contains(key.as_bytes()) {
                 return Err("a retry key is empty, too long or there twice");
             }
-            answers.insert(RetryKey::new(&key), answered);
+            answers.insert(key, answered);
         }
         Ok(answers)
     }
 }
 
+/// Whether a key has the length of a retry key.
+pub(crate) fn is_retry_key(key: &Key) -> bool {
+    (1..=RETRY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
+}
+
 impl Answered {
-    fn bytes(&self, key: &RetryKey) -> u64 {
+    /// About how much memory the answer takes.
+    pub fn bytes(&self, key: &RetryKey) -> u64 {
         let results = match &*self.reply {
             StoredReply::Transaction(result) => &result.operations[..],
             StoredReply::Granted { .. } | StoredReply::LeasesEnded { .. } => &[],
@@ -246,7 +284,8 @@ impl Answered {
             _ => 0,
         };
         let results: u64 = results.iter().map(|result| 64 + bytes(result)).sum();
-        ANSWER_BYTES + 2 * key.as_bytes().len() as u64 + results
+        let routing_key = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
+        ANSWER_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
     }
 }
 

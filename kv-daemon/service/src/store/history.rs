@@ -140,6 +140,10 @@ impl History {
             }
         }
         self.first = first;
+        // No key changes at the revision of a move, so no change may be left.
+        if self.changes.len() == 0 {
+            self.last = EventId::default();
+        }
     }
 }
 
@@ -166,6 +170,7 @@ impl Store {
         let revision = revision.min(self.revision);
         if self.history.first < revision {
             self.history.compact(revision);
+            self.moves.boundaries.forget_before(self.history.first);
         }
     }
 
@@ -226,8 +231,9 @@ impl Store {
         range: &KeyRange,
         revision: u64,
     ) -> Result<BTreeMap<&Key, Option<&Stored>>, Compacted> {
-        if revision < self.history.first {
-            return Err(Compacted { oldest: self.history.first });
+        let oldest = self.history.first.max(self.last_move_in(range));
+        if revision < oldest {
+            return Err(Compacted { oldest });
         }
         let mut undone = BTreeMap::new();
         for (_, change) in self.history.from(EventId { revision: revision + 1, number: 0 }) {

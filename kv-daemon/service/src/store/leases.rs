@@ -5,11 +5,15 @@
 //! see, each lease has an internal number that is never reused. The leader names leases by number,
 //! so a late proposal cannot end a newer lease with the same id. A key with its own time to live
 //! gets a private lease without an id.
+//!
+//! If several clusters share the keys, a lease belongs to the slot of the key that it was granted
+//! for (its routing key), and moves with that slot ([`super::moves`]).
 
 use std::ops::Bound;
 
 use bytes::{BufMut, Bytes};
-use carp::MemberId;
+use carp::slots::hashed_part;
+use carp::{MemberId, SlotState};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Term;
 use serde::{Deserialize, Serialize};
@@ -17,12 +21,11 @@ use twox_hash::XxHash64;
 
 use super::Store;
 use super::ordered_map::OrderedMap;
-use super::record::Key;
+use super::record::{COUNTER_MAX, Key};
 use crate::reader::{Reader, put_varint};
 use crate::request::{Expiry, KEY_BYTES_MAX, LeaseInfo};
 use crate::store::command::{Refusal, Reply};
-use crate::store::ownership::WrongCluster;
-use crate::store::snapshot::COUNTER_MAX;
+use crate::store::ownership::{Access, WrongCluster, check_ownership};
 use crate::store::transaction::RANGE_KEYS_MAX;
 
 /// The first byte of a [`LeaseCommand`].
@@ -81,11 +84,13 @@ pub enum LeaseCommand {
 }
 
 /// A lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
     /// 0 for the lease of a key with a time to live of its own.
     pub id: u64,
     pub ttl_ms: u64,
+    /// The part of the routing key that decides its slot; `None` if the lease has no routing key.
+    pub routing_key: Option<Key>,
     /// How many keys are attached to the lease.
     #[serde(skip)]
     pub key_count: u64,
@@ -107,7 +112,7 @@ pub(crate) struct Leases {
     /// The last id that the store has chosen. The store never chooses an id twice: a client that
     /// does not know yet that its lease has ended must not end the lease of another client.
     last_id: u64,
-    /// The size of the names of all keys with a lease.
+    /// The size of the names of all keys with a lease, and of all routing keys.
     key_bytes: u64,
 }
 
@@ -176,6 +181,12 @@ impl LeaseCommand {
     }
 }
 
+impl Lease {
+    fn routing_key_bytes(&self) -> u64 {
+        self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len() as u64)
+    }
+}
+
 impl Leases {
     pub fn len(&self) -> usize {
         self.all.len()
@@ -221,13 +232,26 @@ impl Leases {
         self.all.get(self.of_key.get(key)?)
     }
 
-    fn grant(&mut self, lease: Lease) -> u64 {
+    /// The leases that have an id, each with its number.
+    pub fn with_ids(&self) -> impl Iterator<Item = (u64, &Lease)> {
+        self.numbers.iter().filter_map(|(_, number)| Some((*number, self.all.get(number)?)))
+    }
+
+    /// Adds a lease without keys, and returns its number.
+    pub fn grant(&mut self, lease: Lease) -> u64 {
         self.last_number += 1;
-        self.all.insert(self.last_number, lease);
         if lease.id != 0 {
             self.numbers.insert(lease.id, self.last_number);
         }
+        self.key_bytes += lease.routing_key_bytes();
+        self.all.insert(self.last_number, Lease { key_count: 0, ..lease });
         self.last_number
+    }
+
+    /// Gives a key that has no lease a time to live of its own.
+    pub fn grant_private(&mut self, key: &[u8], ttl_ms: u64) {
+        let number = self.grant(Lease { id: 0, ttl_ms, routing_key: None, key_count: 0 });
+        self.attach(key, number);
     }
 
     /// Chooses an id that no lease has, and that was never chosen before. `cluster` is the name of
@@ -260,7 +284,8 @@ impl Leases {
         }
     }
 
-    fn attach(&mut self, key: &[u8], number: u64) {
+    /// Attaches a key that has no lease.
+    pub fn attach(&mut self, key: &[u8], number: u64) {
         self.key_bytes += key.len() as u64;
         let lease = self.all.get_mut(&number).expect("a key is only given to a lease that exists");
         lease.key_count += 1;
@@ -269,15 +294,18 @@ impl Leases {
     }
 
     /// The keys of a lease, in order.
-    fn keys(&self, number: u64) -> impl Iterator<Item = &Key> {
+    pub fn keys(&self, number: u64) -> impl Iterator<Item = &Key> {
         let keys = self.keys.range(Bound::Included(&(number, Key::new(b""))));
         keys.take_while(move |((of, _), ())| *of == number).map(|((_, key), ())| key)
     }
 
-    /// Removes a lease that has no keys any more.
-    fn remove(&mut self, number: u64) {
+    /// Removes a lease. Its keys are detached, but not deleted.
+    pub fn remove(&mut self, number: u64) {
+        let keys: Vec<Key> = self.keys(number).cloned().collect();
+        keys.iter().for_each(|key| self.detach(key.as_bytes()));
         if let Some(lease) = self.all.remove(&number) {
             self.numbers.remove(&lease.id);
+            self.key_bytes -= lease.routing_key_bytes();
         }
     }
 
@@ -285,7 +313,7 @@ impl Leases {
         StoredLeases {
             last_number: self.last_number,
             last_id: self.last_id,
-            all: self.all.iter().map(|(number, lease)| (*number, *lease)).collect(),
+            all: self.all.iter().map(|(number, lease)| (*number, lease.clone())).collect(),
             keys: self.of_key.iter().map(|(key, number)| (key.to_bytes(), *number)).collect(),
         }
     }
@@ -304,10 +332,11 @@ impl Leases {
                 return Err("the numbers of the leases are not in order");
             }
             last = number;
-            leases.all.insert(number, lease);
             if lease.id != 0 && leases.numbers.insert(lease.id, number).is_some() {
                 return Err("two leases have the same id");
             }
+            leases.key_bytes += lease.routing_key_bytes();
+            leases.all.insert(number, lease);
         }
         for (key, number) in stored.keys {
             let last = leases.of_key.range_down(Bound::Unbounded::<&[u8]>).next();
@@ -337,14 +366,14 @@ impl Store {
         };
         self.history.set_last_lease(revision, key, stored.lease);
         self.leases.detach(key);
-        let number = match expiry {
-            Expiry::Never => return true,
-            Expiry::After { ttl_ms } => self.leases.grant(Lease { id: 0, ttl_ms, key_count: 0 }),
+        match expiry {
+            Expiry::Never => {}
+            Expiry::After { ttl_ms } => self.leases.grant_private(key, ttl_ms),
             Expiry::WithLease { id } => {
-                self.leases.number_of(id).expect("`Leases::check` has found the lease")
+                let number = self.leases.number_of(id);
+                self.leases.attach(key, number.expect("`Leases::check` has found the lease"));
             }
-        };
-        self.leases.attach(key, number);
+        }
         true
     }
 
@@ -352,29 +381,57 @@ impl Store {
     pub(super) fn apply_lease(&mut self, command: LeaseCommand, entry_term: Term) -> Reply {
         if let LeaseCommand::Grant { key, .. } | LeaseCommand::Revoke { key, .. } = &command
             && !key.is_empty()
-            && self.ownership.as_ref().is_some_and(|ownership| !ownership.serves(key))
+            && let Some(ownership) = &self.ownership
+            && let Err(wrong_cluster) = check_ownership(ownership, &[key], Access::Write)
         {
-            return Reply::WrongCluster(WrongCluster::Elsewhere);
+            return Reply::WrongCluster(wrong_cluster);
         }
         match command {
-            LeaseCommand::Grant { id, ttl_ms, .. } => {
+            LeaseCommand::Grant { id, ttl_ms, key } => {
+                let cluster = self.ownership.as_ref().map(|ownership| ownership.cluster());
                 if self.leases.number_of(id).is_some() {
                     return Reply::LeaseExists { id };
                 }
                 if self.leases.are_full() {
                     return Reply::NoRoomForLeases;
                 }
-                let cluster = self.ownership.as_ref().map(|ownership| ownership.cluster());
                 let id = if id == 0 { self.leases.new_id(cluster) } else { id };
-                self.leases.grant(Lease { id, ttl_ms, key_count: 0 });
+                if self.moves.is_lease_arriving(id) {
+                    return Reply::LeaseExists { id };
+                }
+                let routing_key = (!key.is_empty()).then(|| Key::new(hashed_part(&key)));
+                self.leases.grant(Lease { id, ttl_ms, routing_key, key_count: 0 });
                 Reply::Granted { id, ttl_ms }
             }
             LeaseCommand::Revoke { id, .. } => match self.leases.number_of(id) {
+                Some(number) if self.is_lease_moving(number) => {
+                    Reply::WrongCluster(WrongCluster::Frozen)
+                }
                 Some(number) => self.end_leases(&[number]),
                 None => Reply::NoLease { id },
             },
-            LeaseCommand::End { term, numbers } if term == entry_term => self.end_leases(&numbers),
-            LeaseCommand::End { .. } => self.end_leases(&[]),
+            LeaseCommand::End { term, mut numbers } => {
+                // If a lease stays here after all, the leader proposes its end again.
+                numbers.retain(|number| term == entry_term && !self.is_lease_moving(*number));
+                self.end_leases(&numbers)
+            }
+        }
+    }
+
+    /// Whether a lease must not change now, because its slot is in the last steps of a move. For a
+    /// private lease this includes the whole time in which its key is hidden.
+    pub(super) fn is_lease_moving(&self, number: u64) -> bool {
+        let Some((ownership, lease)) = self.ownership.as_ref().zip(self.leases.get(number)) else {
+            return false;
+        };
+        let state_of = |key: &Key| ownership.state_of(key.as_bytes());
+        match lease.id {
+            0 => self
+                .leases
+                .keys(number)
+                .map(state_of)
+                .any(|state| state == SlotState::Frozen || !state.is_served()),
+            _ => lease.routing_key.as_ref().map(state_of) == Some(SlotState::Frozen),
         }
     }
 
@@ -382,8 +439,8 @@ impl Store {
     fn end_leases(&mut self, numbers: &[u64]) -> Reply {
         let (revision, mut deleted) = (self.revision + 1, 0);
         for number in numbers {
-            let keys: Vec<Key> = self.leases.keys(*number).cloned().collect();
-            for key in keys {
+            let keys = self.leases.keys(*number).filter(|key| self.serves(key.as_bytes()));
+            for key in Vec::from_iter(keys.cloned()) {
                 deleted += self.delete(key.as_bytes(), revision);
             }
             self.leases.remove(*number);

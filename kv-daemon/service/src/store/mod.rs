@@ -17,13 +17,17 @@
 //! - `1 <= create_revision <= mod_revision <= revision` and `1 <= version`.
 //! - If several clusters share a shard map, keys of other clusters are neither read nor written.
 //!   Ownership is checked when a write is applied, and for a read in the view that supplies the
-//!   data. A slot (a group of keys, see `carp`) that this cluster does not serve holds no keys.
+//!   data. While slots (groups of keys, see `carp`) move, the map also contains keys that this
+//!   cluster does not serve ([`moves`]). No read sees them, and their revisions may be higher than
+//!   the store's. The store's revision rises whenever the cluster starts or stops serving slots.
 
 pub(crate) mod answers;
+mod codec;
 pub mod command;
 pub mod folders;
 mod history;
 pub(crate) mod leases;
+pub mod moves;
 mod ordered_map;
 pub mod ownership;
 pub mod query;
@@ -36,7 +40,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use carp::{MapRefused, MemberId, Ownership, ShardMap, Slot};
+use carp::Ownership;
+use carp::slots::hashed_part;
 use raft_core::state_machine::Malformed;
 use raft_core::types::{Index, LogPosition};
 
@@ -50,10 +55,10 @@ pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
 use crate::store::leases::{LEASES, Leases};
+use crate::store::moves::{MOVE, MoveCommand, Moves};
 use crate::store::ordered_map::{Builder, OrderedMap};
-use crate::store::ownership::{
-    COMPLETE_HANDOFFS, SET_MAP, ShardCommand, WrongCluster, check_ownership,
-};
+pub use crate::store::ownership::SlotLoad;
+use crate::store::ownership::{SET_MAP, SetMap, WrongCluster};
 use crate::store::record::{Key, Stored};
 
 /// The maximum total size of the values in one page of a list, so that a page of large values does
@@ -77,6 +82,8 @@ pub struct Store {
     pub(crate) answers: Answers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
+    /// What the store keeps about slots that move or have moved.
+    pub(crate) moves: Moves,
 }
 
 impl Default for Store {
@@ -89,17 +96,9 @@ impl Default for Store {
             leases: Leases::default(),
             answers: Answers::default(),
             ownership: None,
+            moves: Moves::default(),
         }
     }
-}
-
-/// How much one slot contains.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SlotLoad {
-    /// The number of keys.
-    pub keys: u64,
-    /// The total size of the keys and their values.
-    pub bytes: u64,
 }
 
 /// A command of the log, decoded.
@@ -107,8 +106,10 @@ pub struct SlotLoad {
 pub enum LogCommand {
     /// A transaction, and the length of its encoding.
     Transaction(Command, usize),
-    /// A command about sharding.
-    Sharding(ShardCommand),
+    /// Follow a shard map.
+    SetMap(SetMap),
+    /// A step of moving slots to another cluster.
+    Move(Box<MoveCommand>),
     /// A command about leases.
     Lease(LeaseCommand),
     /// A transaction or lease command that has a retry key, and so is executed only once.
@@ -137,9 +138,8 @@ impl LogCommand {
     /// Decodes a command.
     pub fn decode(bytes: &Bytes) -> Result<LogCommand, Malformed> {
         match bytes.first() {
-            Some(&(SET_MAP | COMPLETE_HANDOFFS)) => {
-                ShardCommand::decode(bytes).map(LogCommand::Sharding)
-            }
+            Some(&SET_MAP) => SetMap::decode(bytes).map(LogCommand::SetMap),
+            Some(&MOVE) => MoveCommand::decode(bytes).map(|it| LogCommand::Move(Box::new(it))),
             Some(&LEASES) => LeaseCommand::decode(bytes).map(LogCommand::Lease),
             Some(&COMPACT) => decode_compact(bytes).map(LogCommand::Compact),
             Some(&FORGET) => decode_forget(bytes).map(LogCommand::Forget),
@@ -166,7 +166,7 @@ impl LogCommand {
             _ => None,
         };
         let command = inner.as_ref().map_or(command, |(_, inner)| inner);
-        command.first().is_none_or(|kind| (SET_MAP..=TRANSACTION).contains(kind))
+        command.first().is_none_or(|kind| matches!(*kind, SET_MAP | COMPACT..=TRANSACTION | MOVE))
     }
 
     /// Encodes [`LogCommand::Checkpoint`].
@@ -179,11 +179,23 @@ impl LogCommand {
         match self {
             LogCommand::Transaction(command, _) => command.is_short(),
             LogCommand::Once { command, .. } => command.is_short(),
-            LogCommand::Sharding(_)
+            LogCommand::Move(command) => command.is_short(),
+            LogCommand::SetMap(_)
             | LogCommand::Lease(_)
             | LogCommand::Compact(_)
             | LogCommand::Forget(_)
             | LogCommand::Checkpoint => false,
+        }
+    }
+
+    /// The key that decides which cluster keeps the answer to this command.
+    fn first_key(&self) -> Option<&[u8]> {
+        match self {
+            LogCommand::Transaction(command, _) => command.routing_keys().first().copied(),
+            LogCommand::Lease(
+                LeaseCommand::Grant { key, .. } | LeaseCommand::Revoke { key, .. },
+            ) => Some(&key[..]).filter(|key| !key.is_empty()),
+            _ => None,
         }
     }
 }
@@ -201,14 +213,21 @@ impl Store {
     pub(crate) fn apply_at(&mut self, at: LogPosition, command: LogCommand) -> Reply {
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
-            LogCommand::Sharding(command) => return self.apply_sharding(command),
+            LogCommand::SetMap(command) => return self.set_map(command),
+            LogCommand::Move(command) => return self.apply_move(*command, at.index),
             LogCommand::Lease(command) => return self.apply_lease(command, at.term),
             LogCommand::Once { retry_key, fingerprint, keeps_values, command } => {
                 if let Some(reply) = self.answers.find(&retry_key, fingerprint) {
                     return reply;
                 }
+                // Only the owner of the first key knows whether the command was carried out.
+                let first_key = command.first_key().map(|key| Key::new(hashed_part(key)));
+                if first_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
+                    return Reply::WrongCluster(WrongCluster::Elsewhere);
+                }
                 let reply = self.apply_at(at, *command);
-                self.answers.keep(&retry_key, fingerprint, at.index, &reply, keeps_values);
+                let answers = &mut self.answers;
+                answers.keep(&retry_key, fingerprint, first_key, at.index, &reply, keeps_values);
                 return reply;
             }
             LogCommand::Compact(revision) => {
@@ -221,24 +240,19 @@ impl Store {
             }
             LogCommand::Checkpoint => return Reply::Checkpoint,
         };
-        // The node that proposed the command has made these checks too, but perhaps before it had
-        // applied the current shard map.
-        if let Some(ownership) = &self.ownership {
-            if command.spans_clusters(ownership) {
-                return Reply::WrongCluster(WrongCluster::Elsewhere);
-            }
-            if let Err(wrong_cluster) = check_ownership(ownership, &command.routing_keys()) {
-                return Reply::WrongCluster(wrong_cluster);
-            }
+        // The node that proposed the command has made this check too, but a slot may have moved
+        // since.
+        match self.check_transaction(&command) {
+            Ok(()) => self.execute(command, length),
+            Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
         }
-        self.execute(command, length)
     }
 
     /// Reads the record of a key. The value shares its buffer with the store.
     pub fn get(&self, key: &[u8]) -> Result<Option<Record>, WrongCluster> {
-        match &self.ownership {
-            Some(ownership) if !ownership.serves(key) => Err(WrongCluster::Elsewhere),
-            _ => Ok(self.map.get(key).map(Stored::to_record)),
+        match self.serves(key) {
+            true => Ok(self.map.get(key).map(Stored::to_record)),
+            false => Err(WrongCluster::Elsewhere),
         }
     }
 
@@ -257,7 +271,8 @@ impl Store {
     /// Reads one page of the keys, in order. The work is bounded by the size of the page, except
     /// for [`ListShape::Count`], which visits all matching keys and ignores `limit` and `after`.
     pub fn list(&self, query: &ListQuery) -> Listed {
-        if query.shape == ListShape::Count && query.range == KeyRange::default() {
+        let counts_all = query.shape == ListShape::Count && query.range == KeyRange::default();
+        if counts_all && !self.may_hide_keys() {
             let (shape, count, revision) = (query.shape, self.key_count(), self.revision);
             return Listed { shape, count, revision, ..Listed::default() };
         }
@@ -283,42 +298,12 @@ impl Store {
         })
     }
 
-    /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
-    pub fn ownership(&self) -> Option<&Arc<Ownership>> {
-        self.ownership.as_ref()
-    }
-
-    /// Checks a new shard map without applying it. Returns the slots that this cluster, called
-    /// `me`, would own under the map, or `None` if the cluster already follows the map. If the
-    /// cluster would lose slots, the check visits all keys: about 0.1 s for a million. The error
-    /// says why this cluster must not follow the map.
-    pub fn check_map(&self, me: &MemberId, map: ShardMap) -> Result<Option<Ownership>, MapRefused> {
-        let (slots, seed) = (map.slots(), map.seed());
-        let keys_in = |lost: &[bool]| {
-            let slot = |key: &Key| slots.slot_of(key.as_bytes(), seed);
-            self.map.keys().filter(|key| lost[usize::from(slot(key).0)]).count() as u64
-        };
-        Ownership::install(self.ownership.as_deref(), me, map, keys_in)
-    }
-
-    /// Returns the number of keys and bytes in each slot, in slot order; empty without a shard map.
-    /// Visits all keys.
-    pub fn slot_loads(&self) -> Vec<SlotLoad> {
-        let Some(ownership) = &self.ownership else { return Vec::new() };
-        let mut loads = vec![SlotLoad::default(); ownership.shard_map().slots().count()];
-        for (key, stored) in &self.map {
-            let Slot(slot) = ownership.shard_map().slot(key.as_bytes());
-            let load = &mut loads[usize::from(slot)];
-            load.keys += 1;
-            load.bytes += (key.as_bytes().len() + stored.value.len()) as u64;
-        }
-        loads
-    }
-
-    /// A store with the same history and revision, but nothing else. Only useful for watches.
+    /// A store with the same history, revision and slots, but no keys. Only useful for watches.
     #[must_use]
     pub fn only_history(&self) -> Store {
-        Store { history: self.history.clone(), revision: self.revision, ..Store::default() }
+        let (history, ownership) = (self.history.clone(), self.ownership.clone());
+        let (revision, moves) = (self.revision, self.moves.clone());
+        Store { history, revision, ownership, moves, ..Store::default() }
     }
 
     /// The same store without its history.
@@ -340,7 +325,8 @@ impl Store {
             stored.mod_revision += by;
             map.push(key.clone(), stored);
         }
-        let revision = self.revision + by + 1;
+        // Keys that are being imported may have higher revisions than the store.
+        let revision = self.revision.max(self.moves.source_revision) + by + 1;
         let history = History::starting_at(revision);
         Store { map: map.finish(), revision, history, ..self.clone() }
     }
@@ -351,7 +337,7 @@ impl Store {
         self.revision
     }
 
-    /// The number of keys.
+    /// The number of keys, including hidden ones that are moving from or to another cluster.
     pub fn key_count(&self) -> u64 {
         self.map.len() as u64
     }
@@ -365,33 +351,6 @@ impl Store {
     /// digests. It reads the whole store, so use it only for checks.
     pub fn digest(&self) -> u64 {
         snapshot::digest(self)
-    }
-
-    fn apply_sharding(&mut self, command: ShardCommand) -> Reply {
-        match command {
-            ShardCommand::SetMap { cluster, text } => {
-                let map = ShardMap::from_json(&text).map_err(MapRefused::Invalid);
-                match map.and_then(|map| self.check_map(&cluster, map)) {
-                    Ok(next) => {
-                        let changed = next.is_some();
-                        self.ownership = next.map(Arc::new).or(self.ownership.take());
-                        let ownership =
-                            self.ownership.as_ref().expect("the map was accepted now or earlier");
-                        Reply::MapSet { epoch: ownership.shard_map().epoch(), changed }
-                    }
-                    Err(refused) => Reply::MapRefused(Box::new(refused)),
-                }
-            }
-            ShardCommand::CompleteHandoffs { reports } => {
-                let ownership = self
-                    .ownership
-                    .as_mut()
-                    .filter(|ownership| ownership.can_complete_handoffs(&reports));
-                let changed = ownership
-                    .is_some_and(|ownership| Arc::make_mut(ownership).complete_handoffs(&reports));
-                Reply::HandoffsCompleted { changed }
-            }
-        }
     }
 
     /// The keys that the query selects, in the query's order, starting after `query.after`. A count
@@ -408,12 +367,14 @@ impl Store {
                 _ => Bound::Included(range.start.as_ref()),
             };
             let keys = self.map.range(from);
-            return Box::new(keys.take_while(|(key, _)| range.ends_after(key.as_bytes())));
+            let keys = keys.take_while(|(key, _)| range.ends_after(key.as_bytes()));
+            return Box::new(self.only_served(keys));
         }
         let end = Some(range.end.as_ref()).filter(|end| !end.is_empty());
         let from = end.into_iter().chain(after).min().map_or(Bound::Unbounded, Bound::Excluded);
         let keys = self.map.range_down(from);
-        Box::new(keys.take_while(|(key, _)| range.start.as_ref() <= key.as_bytes()))
+        let keys = keys.take_while(|(key, _)| range.start.as_ref() <= key.as_bytes());
+        Box::new(self.only_served(keys))
     }
 }
 

@@ -1,146 +1,196 @@
-//! The commands in the log about sharding: which shard map this cluster follows, and which slots
-//! other clusters no longer serve.
-//!
-//! The first byte distinguishes these commands from the transactions of [`crate::store::command`].
-//! The rules for handing over slots (groups of keys) are in [`carp::Ownership`]; this file defines
-//! the encoding.
+//! Which keys this cluster serves: the command that sets the shard map, and the checks that every
+//! read and write passes. The rules for slots (groups of keys) are in [`carp::Ownership`], and the
+//! commands that move slots in [`super::moves`].
 //!
 //! | set map: bytes | field |
 //! |---|---|
 //! | 1 | 2 |
 //! | 1, n | length of this cluster's name, name |
 //! | the rest | the `carp::ShardMap` as JSON |
-//!
-//! | complete handoffs: bytes | field |
-//! |---|---|
-//! | 1 | 3 |
-//! | 2 | number of clusters |
-//! | 1, n | for each cluster, ordered by name: length of the name, name |
-//! | 8 | for each cluster: the epoch of its map |
-//! | 8 | for each cluster: the epoch up to which it has handed over all slots that it lost |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use carp::ownership::MapProgress;
-use carp::shard_map::{Epoch, MEMBERS_MAX};
-use carp::{MemberId, Ownership};
+use carp::{MapRefused, MemberId, Ownership, ShardMap, Slot, SlotState};
 use raft_core::state_machine::Malformed;
 
+use super::Store;
+use super::command::{Command, Reply};
+use super::record::{Key, Stored};
 use crate::reader::Reader;
 
-/// The first byte of [`ShardCommand::SetMap`].
+/// The first byte of [`SetMap`].
 pub(crate) const SET_MAP: u8 = 2;
-/// The first byte of [`ShardCommand::CompleteHandoffs`].
-pub(crate) const COMPLETE_HANDOFFS: u8 = 3;
 
-/// A command about sharding.
+/// The command to follow a shard map from now on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ShardCommand {
-    /// Follow this shard map from now on.
-    SetMap {
-        /// The name of this cluster.
-        cluster: MemberId,
-        /// The `carp::ShardMap` as JSON.
-        text: Bytes,
-    },
-    /// Start to serve the slots that their previous owners no longer serve.
-    CompleteHandoffs {
-        /// How far each other cluster has got with its handoffs, according to its latest report.
-        reports: BTreeMap<MemberId, MapProgress>,
-    },
+pub struct SetMap {
+    /// The name of this cluster.
+    pub cluster: MemberId,
+    /// The `carp::ShardMap` as JSON.
+    pub text: Bytes,
 }
 
-/// Some of the keys belong to another cluster. Nothing was read or changed.
+/// This cluster cannot serve a request now. Nothing was read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
-    /// The request has to be routed again with the current shard map: its keys belong to one other
-    /// cluster, their handoff to this cluster is not complete, or it has a range of several clusters.
+    /// The request has to be routed again with the current ownership: its keys belong to one other
+    /// cluster, or it has a range of several clusters.
     Elsewhere,
+    /// The request would change a slot that is about to move. It can be tried again in a moment.
+    Frozen,
     /// The keys belong to more than one cluster. Holds the keys, grouped by cluster.
     SeveralClusters(BTreeMap<MemberId, Vec<Bytes>>),
 }
 
-impl ShardCommand {
+/// What a request does with its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+/// How much one slot contains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotLoad {
+    /// The number of keys.
+    pub keys: u64,
+    /// The total size of the keys and their values.
+    pub bytes: u64,
+}
+
+impl SetMap {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        match self {
-            ShardCommand::SetMap { cluster, text } => {
-                out.put_u8(SET_MAP);
-                put_name(&mut out, cluster);
-                out.put_slice(text);
-            }
-            ShardCommand::CompleteHandoffs { reports } => {
-                out.put_u8(COMPLETE_HANDOFFS);
-                out.put_u16_le(
-                    u16::try_from(reports.len()).expect("the number of clusters fits into a u16"),
-                );
-                for (cluster, MapProgress { epoch, released_up_to }) in reports {
-                    put_name(&mut out, cluster);
-                    out.put_u64_le(epoch.0);
-                    out.put_u64_le(released_up_to.0);
-                }
-            }
-        }
+        let name = self.cluster.as_str();
+        // A name is 1 to 128 bytes long.
+        let mut out = vec![SET_MAP, name.len() as u8];
+        out.put_slice(name.as_bytes());
+        out.put_slice(&self.text);
         Bytes::from(out.into_boxed_slice())
     }
 
-    /// Decodes what [`encode`](ShardCommand::encode) returned. The shard map itself is not checked.
-    pub fn decode(bytes: &Bytes) -> Result<ShardCommand, Malformed> {
-        let mut reader = Reader::new("sharding command", bytes);
-        match reader.u8("kind")? {
-            SET_MAP => {
-                let cluster = read_name(&mut reader)?;
-                Ok(ShardCommand::SetMap { cluster, text: reader.rest() })
-            }
-            COMPLETE_HANDOFFS => {
-                let count = usize::from(reader.u16("number of clusters")?);
-                if 2 * MEMBERS_MAX < count {
-                    return Err(reader.malformed(format_args!("{count} clusters")));
-                }
-                let mut reports = BTreeMap::new();
-                for _ in 0..count {
-                    let cluster = read_name(&mut reader)?;
-                    let epoch = Epoch(reader.u64("epoch")?);
-                    let released_up_to = Epoch(reader.u64("released")?);
-                    reports.insert(cluster, MapProgress { epoch, released_up_to });
-                }
-                reader.finish()?;
-                Ok(ShardCommand::CompleteHandoffs { reports })
-            }
-            kind => Err(reader.malformed(format_args!("kind {kind}, 2 and 3 are known"))),
+    /// Decodes what [`encode`](SetMap::encode) returned. The shard map itself is not checked.
+    pub fn decode(bytes: &Bytes) -> Result<SetMap, Malformed> {
+        let mut reader = Reader::new("command to set the shard map", bytes);
+        reader.u8("kind")?;
+        let len = usize::from(reader.u8("length of a name")?);
+        let name = reader.bytes(len, "name")?;
+        let name = std::str::from_utf8(&name).ok().and_then(MemberId::new);
+        let cluster = name.ok_or_else(|| reader.malformed("invalid name of a cluster"))?;
+        Ok(SetMap { cluster, text: reader.rest() })
+    }
+}
+
+impl Store {
+    /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
+    pub fn ownership(&self) -> Option<&Arc<Ownership>> {
+        self.ownership.as_ref()
+    }
+
+    /// Checks a new shard map without applying it. Returns the slots that this cluster, called
+    /// `me`, would own under the map, or `None` if the cluster already follows the map. For the
+    /// first map, the check may visit all keys: about 0.1 s for a million. The error says why this
+    /// cluster must not follow the map.
+    pub fn check_map(&self, me: &MemberId, map: ShardMap) -> Result<Option<Ownership>, MapRefused> {
+        let (slots, seed) = (map.slots(), map.seed());
+        let keys_in = |lost: &[bool]| {
+            let slot = |key: &Key| slots.slot_of(key.as_bytes(), seed);
+            self.map.keys().filter(|key| lost[usize::from(slot(key).0)]).count() as u64
+        };
+        Ownership::install(self.ownership.as_deref(), me, map, keys_in)
+    }
+
+    /// Returns the number of keys and bytes in each slot, in slot order; empty without a shard map.
+    /// Visits all keys.
+    pub fn slot_loads(&self) -> Vec<SlotLoad> {
+        let Some(ownership) = &self.ownership else { return Vec::new() };
+        let mut loads = vec![SlotLoad::default(); ownership.shard_map().slots().count()];
+        for (key, stored) in self.only_served(self.map.iter()) {
+            let Slot(slot) = ownership.shard_map().slot(key.as_bytes());
+            let load = &mut loads[usize::from(slot)];
+            load.keys += 1;
+            load.bytes += (key.as_bytes().len() + stored.value.len()) as u64;
         }
+        loads
+    }
+
+    pub(super) fn set_map(&mut self, SetMap { cluster, text }: SetMap) -> Reply {
+        let map = ShardMap::from_json(&text).map_err(MapRefused::Invalid);
+        let map = map.and_then(|map| Ok((map.epoch(), self.check_map(&cluster, map)?)));
+        match map {
+            Ok((epoch, next)) => {
+                let changed = next.map(|next| self.set_ownership(next, None)).is_some();
+                Reply::MapSet { epoch, changed }
+            }
+            Err(refused) => Reply::MapRefused(Box::new(refused)),
+        }
+    }
+
+    /// Checks that this cluster may execute a transaction now.
+    pub(super) fn check_transaction(&self, command: &Command) -> Result<(), WrongCluster> {
+        let Some(ownership) = &self.ownership else { return Ok(()) };
+        if command.spans_clusters(ownership) {
+            return Err(WrongCluster::Elsewhere);
+        }
+        let access = if command.only_reads() { Access::Read } else { Access::Write };
+        let keys = command.routing_keys();
+        // A range without a routing key may have keys in any slot.
+        if keys.is_empty() && access == Access::Write && 0 < ownership.count(SlotState::Frozen) {
+            return Err(WrongCluster::Frozen);
+        }
+        check_ownership(ownership, &keys, access)
+    }
+
+    /// Whether this cluster answers reads of a key.
+    pub(super) fn serves(&self, key: &[u8]) -> bool {
+        self.ownership.as_ref().is_none_or(|ownership| ownership.serves(key))
+    }
+
+    /// Whether the map may contain keys that this cluster does not serve, because they are moving.
+    pub(super) fn may_hide_keys(&self) -> bool {
+        self.ownership.as_ref().is_some_and(|ownership| ownership.may_hide_keys())
+    }
+
+    /// Leaves out the records that this cluster does not serve.
+    pub(super) fn only_served<'a>(
+        &'a self,
+        records: impl Iterator<Item = (&'a Key, &'a Stored)>,
+    ) -> impl Iterator<Item = (&'a Key, &'a Stored)> {
+        let serves_all = !self.may_hide_keys();
+        records.filter(move |(key, _)| serves_all || self.serves(key.as_bytes()))
     }
 }
 
 /// Checks that this cluster serves all of these keys.
-pub(crate) fn check_ownership(ownership: &Ownership, keys: &[&[u8]]) -> Result<(), WrongCluster> {
-    if keys.iter().all(|key| ownership.serves(key)) {
-        return Ok(());
+pub(crate) fn check_ownership(
+    ownership: &Ownership,
+    keys: &[&[u8]],
+    access: Access,
+) -> Result<(), WrongCluster> {
+    let mut is_frozen = false;
+    let mut is_served = |key: &&[u8]| {
+        let state = ownership.state_of(key);
+        is_frozen |= state == SlotState::Frozen;
+        state.is_served()
+    };
+    if keys.iter().all(&mut is_served) {
+        return if is_frozen && access == Access::Write {
+            Err(WrongCluster::Frozen)
+        } else {
+            Ok(())
+        };
     }
     let mut owners: BTreeMap<MemberId, Vec<Bytes>> = BTreeMap::new();
     let mut seen = BTreeSet::new();
     for key in keys.iter().filter(|key| seen.insert(**key)) {
-        let owner = ownership.shard_map().route(key).member.id.clone();
-        owners.entry(owner).or_default().push(Bytes::copy_from_slice(key));
+        let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
+        owners.entry(owner.id.clone()).or_default().push(Bytes::copy_from_slice(key));
     }
     Err(if owners.len() == 1 {
         WrongCluster::Elsewhere
     } else {
         WrongCluster::SeveralClusters(owners)
     })
-}
-
-fn put_name(out: &mut Vec<u8>, name: &MemberId) {
-    // A name is 1 to 128 bytes long.
-    out.put_u8(name.as_str().len() as u8);
-    out.put_slice(name.as_str().as_bytes());
-}
-
-fn read_name(reader: &mut Reader<'_>) -> Result<MemberId, Malformed> {
-    let len = usize::from(reader.u8("length of a name")?);
-    let name = reader.bytes(len, "name")?;
-    let name = std::str::from_utf8(&name).ok().and_then(MemberId::new);
-    name.ok_or_else(|| reader.malformed("invalid name of a cluster"))
 }

@@ -121,6 +121,13 @@ impl Store {
             items.push((key.to_bytes(), record));
         }
         let next = items.last().filter(|_| limit < selected.len()).map(|(key, _)| key.clone());
-        Ok(Listed { shape: query.shape, items, count, next, revision: self.revision })
+        Ok(Listed {
+            shape: query.shape,
+            items,
+            count,
+            next,
+            revision: self.revision,
+            slots_digest: 0,
+        })
     }
 }

@@ -12,8 +12,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::buffer;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::request::{ListShape, Record};
+
+/// The largest revision, version or lease number that a snapshot or another cluster may supply, so
+/// that incrementing these counters never overflows. No real store gets this far.
+pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// The longest key that is stored inline. With its length and the tag of [`Repr`], it takes 24
 /// bytes.
@@ -30,7 +35,7 @@ enum Repr {
 }
 
 /// The value and the revisions of a key in the map.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stored {
     /// A slice of the log entry that wrote the value, or a separate buffer; see [`value_to_keep`].
     pub value: Bytes,
@@ -63,6 +68,14 @@ impl Key {
 }
 
 impl Stored {
+    /// Whether a store at this revision can contain the record.
+    pub fn is_possible_at(&self, revision: u64) -> bool {
+        1 <= self.create_revision
+            && self.create_revision <= self.mod_revision
+            && self.mod_revision <= revision
+            && (1..=COUNTER_MAX).contains(&self.version)
+    }
+
     /// The record for an answer to a client. It shares the value's buffer.
     pub fn to_record(&self) -> Record {
         Record { value: self.value.clone(), ..self.to_record_without_value() }
@@ -123,6 +136,19 @@ impl PartialOrd for Key {
 impl Ord for Key {
     fn cmp(&self, other: &Key) -> Ordering {
         self.as_bytes().cmp(other.as_bytes())
+    }
+}
+
+/// A key is encoded as one string of bytes. serde would encode a slice byte by byte.
+impl Serialize for Key {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.as_bytes())
+    }
+}
+
+impl<'de> Deserialize<'de> for Key {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+        Bytes::deserialize(deserializer).map(|bytes| Key::new(&bytes))
     }
 }
 

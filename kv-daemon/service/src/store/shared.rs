@@ -75,7 +75,9 @@ impl SharedStore {
 
     /// Reads one page of the keys; see [`Store::list`].
     pub fn list(&self, query: &ListQuery) -> Listed {
-        self.view().list(query)
+        let view = self.view();
+        let slots_digest = view.ownership().map_or(0, |ownership| ownership.slots_digest());
+        Listed { slots_digest, ..view.list(query) }
     }
 
     /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
@@ -148,6 +150,11 @@ impl SharedStore {
     pub fn checkpoint(&self) -> Option<Index> {
         let checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.as_ref().map(|(index, _)| *index)
+    }
+
+    /// The revision at which this cluster last started or stopped serving slots; 0 if it never did.
+    pub fn last_move(&self) -> u64 {
+        self.read().moves.boundaries.last()
     }
 
     /// See [`Store::used_bytes`].

@@ -11,15 +11,15 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | version of the format: 4 |
+//! | 1 | version of the format: 5 |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
 //! | 8 | number of changes in the history |
 //! | 4 | length of the ownership (0 without a shard map) |
-//! | 4 | length of the leases and answers (0 if there are none) |
+//! | 4 | length of the leases, answers and moves (0 if there are none) |
 //! | n | the `carp::Ownership` as JSON |
-//! | n | the leases and the answers for retries ([`Extras`]) in bincode |
+//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode |
 //! | | the records, in strictly ascending order of their keys |
 //! | | the changes, the newest first |
 //!
@@ -38,7 +38,9 @@
 //!
 //! The record after a change is not written: it equals the "before" record of the key's next change
 //! or, if there is none, the key's current record. So no value is written twice, and after a
-//! restore the history again shares its values with the records.
+//! restore the history again shares its values with the records. The exception is a key whose slot
+//! has moved since the change. Then the record after the change is written first, like a change
+//! with the number 2^32 - 1, which the header does not count.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -48,9 +50,6 @@ use std::mem;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bincode::config::{Configuration, LittleEndian, Varint};
-use bincode::error::DecodeError;
-use bincode::serde::decode_from_slice;
 use bytes::{Buf, BufMut, Bytes};
 use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
@@ -60,38 +59,33 @@ use serde::Deserialize;
 use twox_hash::XxHash64;
 
 use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::store::Store;
 use crate::store::answers::{Answers, StoredAnswers};
 use crate::store::history::{Change, History};
 use crate::store::leases::{Leases, StoredLeases};
+use crate::store::moves::Moves;
 use crate::store::ordered_map::Builder;
-use crate::store::record::{Key, Stored};
+use crate::store::record::{COUNTER_MAX, Key, Stored};
+use crate::store::{Store, codec};
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 const HEADER_BYTES: usize = 41;
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
-/// The largest revision, version or lease number that a snapshot may contain, so that incrementing
-/// these counters never overflows. No real store gets this far.
-pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
+/// Takes the place of a change's number, and marks the record after the change.
+const RECORD_AFTER: u32 = u32::MAX;
 
 /// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. A larger
 /// value keeps a core busy for longer while clients wait (1 MiB takes 2 ms). A smaller value adds
 /// more pauses between pieces.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// The maximum size of the encoded leases and answers. The store's limits keep them far smaller:
-/// 256 MiB for leases, and 64 MiB for answers plus one answer with a value of up to 1 GiB.
-const EXTRAS_BYTES_MAX: usize = 3 << 30;
-
-const EXTRAS_FORMAT: Configuration<LittleEndian, Varint> = bincode::config::standard();
-
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
 #[derive(Deserialize)]
 struct Extras {
     leases: StoredLeases,
     answers: StoredAnswers,
+    moves: Moves,
 }
 
 /// Encodes a view of a store, piece by piece.
@@ -103,6 +97,8 @@ pub(crate) struct SnapshotEncoder {
     last: Option<Key>,
     /// The last change that has been encoded. Changes are encoded after all records.
     last_change: Option<EventId>,
+    /// Whether the record after the next change has been encoded.
+    has_record_after: bool,
     /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
     /// end of a value.
     rest: Bytes,
@@ -110,8 +106,8 @@ pub(crate) struct SnapshotEncoder {
 
 impl SnapshotEncoder {
     pub fn new(view: Store) -> SnapshotEncoder {
-        let (last, last_change) = (None, None);
-        SnapshotEncoder { view, has_begun: false, last, last_change, rest: Bytes::new() }
+        let (last, last_change, rest) = (None, None, Bytes::new());
+        SnapshotEncoder { view, has_begun: false, last, last_change, has_record_after: false, rest }
     }
 
     /// The capacity for a piece: about the size of the whole snapshot if that is less than a full
@@ -185,17 +181,27 @@ impl SnapshotEncoder {
         if last_key.map(|(key, _)| key) != self.last.as_ref() {
             return;
         }
-        for (id, change) in self.view.history.before(self.last_change) {
-            if PIECE_BYTES < piece.len() + CHANGE_HEAD_BYTES + change.key.as_bytes().len() {
-                break;
-            }
-            put_change_head(piece, *id, change);
-            self.last_change = Some(*id);
-            let Some(before) = &change.before else { continue };
-            let fits = put_prefix(piece, &before.value);
-            if fits < before.value.len() {
-                self.rest = before.value.slice(fits..);
-                break;
+        let mut changes = self.view.history.before(self.last_change).peekable();
+        while let Some(&(id, change)) = changes.peek()
+            && self.rest.is_empty()
+            && piece.len() + CHANGE_HEAD_BYTES + change.key.as_bytes().len() <= PIECE_BYTES
+        {
+            self.has_record_after = !self.has_record_after
+                && self.view.has_moved_since(change.key.as_bytes(), id.revision);
+            let (number, record) = if self.has_record_after {
+                (RECORD_AFTER, change.after.as_ref())
+            } else {
+                self.last_change = changes.next().map(|(id, _)| *id);
+                (id.number, change.before.as_ref())
+            };
+            piece.put_u64_le(id.revision);
+            piece.put_u32_le(number);
+            piece.put_u64_le(change.after.as_ref().map_or(0, |after| after.lease));
+            put_record_head(piece, &change.key, record);
+            let Some(Stored { value, .. }) = record else { continue };
+            let fits = put_prefix(piece, value);
+            if fits < value.len() {
+                self.rest = value.slice(fits..);
             }
         }
     }
@@ -208,59 +214,26 @@ fn put_header(out: &mut Vec<u8>, store: &Store, ownership_length: usize, extras_
     out.put_u64_le(store.history.first());
     out.put_u64_le(store.history.len() as u64);
     out.put_u32_le(
-        u32::try_from(ownership_length).expect("the ownership is at most 8 MiB of JSON"),
+        u32::try_from(ownership_length).expect("the ownership is at most 32 MiB of JSON"),
     );
     out.put_u32_le(extras_length as u32);
 }
 
-/// The leases and answers; empty if there are none.
+/// The leases, answers and moves; empty if there are none.
 fn extras_bytes(store: &Store) -> Vec<u8> {
-    if store.leases == Leases::default() && store.answers == Answers::default() {
-        return Vec::new();
+    let Store { leases, answers, moves, .. } = store;
+    let mut bytes = Vec::new();
+    if *leases != Leases::default() || *answers != Answers::default() || *moves != Moves::default()
+    {
+        // bincode encodes this tuple like the fields of `Extras`.
+        codec::encode(&(leases.to_stored(), answers.to_stored(), moves), &mut bytes);
     }
-    // bincode encodes this pair like the two fields of `Extras`.
-    let extras = (store.leases.to_stored(), store.answers.to_stored());
-    let bytes = bincode::serde::encode_to_vec(extras, EXTRAS_FORMAT);
-    let bytes = bytes.expect("numbers, bytes and lists can be encoded");
-    assert!(bytes.len() <= EXTRAS_BYTES_MAX, "the leases and answers take more than 3 GiB");
     bytes
-}
-
-/// Returns the leases and answers, and the length of their encoding.
-///
-/// bincode allocates memory for a length prefix before it checks that the bytes exist, up to a
-/// limit that must be a compile-time constant. Shorter inputs get lower limits, so that a corrupt
-/// length does not exhaust the memory.
-fn decode_extras(bytes: &[u8]) -> Result<(Extras, usize), DecodeError> {
-    /// bincode charges 8 bytes against the limit for each number, even one encoded in a single
-    /// byte.
-    const fn limit(encoded: usize) -> usize {
-        8 * encoded
-    }
-    const TINY: usize = 128 << 10;
-    const SHORT: usize = 4 << 20;
-    const LONG: usize = 128 << 20;
-    if bytes.len() <= TINY {
-        decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(TINY) }>())
-    } else if bytes.len() <= SHORT {
-        decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(SHORT) }>())
-    } else if bytes.len() <= LONG {
-        decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(LONG) }>())
-    } else {
-        decode_from_slice(bytes, EXTRAS_FORMAT.with_limit::<{ limit(EXTRAS_BYTES_MAX) }>())
-    }
 }
 
 /// The ownership of the cluster as JSON; empty without a shard map.
 fn ownership_bytes(store: &Store) -> Vec<u8> {
     store.ownership().map(|ownership| ownership.to_json().into_bytes()).unwrap_or_default()
-}
-
-fn put_change_head(out: &mut Vec<u8>, id: EventId, change: &Change) {
-    out.put_u64_le(id.revision);
-    out.put_u32_le(id.number);
-    out.put_u64_le(change.after.as_ref().map_or(0, |after| after.lease));
-    put_record_head(out, &change.key, change.before.as_ref());
 }
 
 /// Writes a record without its value; `None`: the key does not exist.
@@ -287,23 +260,9 @@ fn put_prefix(piece: &mut Vec<u8>, value: &[u8]) -> usize {
 /// The XXH64 of the snapshot of a store.
 pub(crate) fn digest(store: &Store) -> u64 {
     let mut hasher = XxHash64::with_seed(0);
-    let mut head = Vec::new();
-    let (ownership, extras) = (ownership_bytes(store), extras_bytes(store));
-    put_header(&mut head, store, ownership.len(), extras.len());
-    hasher.write(&head);
-    hasher.write(&ownership);
-    hasher.write(&extras);
-    for (key, stored) in &store.map {
-        head.clear();
-        put_record_head(&mut head, key, Some(stored));
-        hasher.write(&head);
-        hasher.write(&stored.value);
-    }
-    for (id, change) in store.history.before(None) {
-        head.clear();
-        put_change_head(&mut head, *id, change);
-        hasher.write(&head);
-        hasher.write(change.before.as_ref().map_or(&[], |before| &before.value));
+    let mut encoder = SnapshotEncoder::new(store.clone());
+    while let Some(piece) = encoder.next_piece() {
+        hasher.write(&piece);
     }
     hasher.finish()
 }
@@ -451,7 +410,7 @@ impl SnapshotDecoder {
                 self.change_count = fields.get_u64_le();
                 let ownership_length = fields.get_u32_le() as usize;
                 self.extras_length = fields.get_u32_le() as usize;
-                if EXTRAS_BYTES_MAX < self.extras_length {
+                if codec::BYTES_MAX < self.extras_length {
                     let length = self.extras_length;
                     return Err(malformed(format_args!("leases and answers of {length} bytes")));
                 }
@@ -473,12 +432,12 @@ impl SnapshotDecoder {
                 self.expect_extras();
             }
             Field::Extras => {
-                let invalid =
-                    |why: &dyn Display| malformed(format_args!("invalid leases or answers: {why}"));
-                let (extras, length) = decode_extras(&field).map_err(|why| invalid(&why))?;
-                if length != field.len() {
-                    return Err(invalid(&"they are too long"));
-                }
+                let invalid = |why: &dyn Display| {
+                    malformed(format_args!("invalid leases, answers or moves: {why}"))
+                };
+                let extras: Extras = codec::decode(&field).map_err(|why| invalid(&why))?;
+                extras.moves.validate().map_err(|why| invalid(&why))?;
+                self.store.moves = extras.moves;
                 self.store.leases = Leases::restore(extras.leases).map_err(|why| invalid(&why))?;
                 self.store.answers =
                     Answers::restore(extras.answers).map_err(|why| invalid(&why))?;
@@ -514,7 +473,7 @@ impl SnapshotDecoder {
                 let numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
                 let is_consistent = before.version != 0 || numbers == (0, 0, 0, 0);
-                let is_in_order = previous.is_none_or(|previous| id < previous)
+                let is_in_order = previous.is_none_or(|it| id < it || number == RECORD_AFTER)
                     && (self.store.history.first()..=self.store.revision).contains(&revision)
                     && before.mod_revision <= revision;
                 if !is_in_order || !is_consistent || key_length == 0 || KEY_BYTES_MAX < key_length {
@@ -571,6 +530,9 @@ impl SnapshotDecoder {
         before: Option<Stored>,
     ) -> Result<(), Malformed> {
         let newer = self.before_changes.insert(key.clone(), before.clone());
+        if id.number == RECORD_AFTER {
+            return Ok(());
+        }
         let after = newer.unwrap_or_else(|| self.store.map.get(&key).cloned());
         let after = after.map(|after| Stored { lease, ..after });
         // A deleted key has no lease.
@@ -601,11 +563,7 @@ impl SnapshotDecoder {
         }
         let Stored { create_revision, mod_revision, version, .. } = *stored;
         let revision = self.store.revision;
-        let ordered = 1 <= create_revision
-            && create_revision <= mod_revision
-            && mod_revision <= revision
-            && (1..=COUNTER_MAX).contains(&version);
-        if !ordered {
+        if !stored.is_possible_at(revision.max(self.store.moves.source_revision)) {
             return Err(malformed(format_args!(
                 "a record created at {create_revision}, changed at {mod_revision}, written \
                  {version} times in a store at {revision}"

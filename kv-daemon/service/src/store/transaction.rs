@@ -5,6 +5,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::history::Change;
+use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{Key, Stored, value_to_keep};
 use super::{ITEM_BYTES, LIST_BYTES_MAX, Store};
@@ -53,8 +54,13 @@ impl Command {
 impl Store {
     /// Executes a transaction. `length` is the length of the encoded command.
     pub(super) fn execute(&mut self, command: Command, length: usize) -> Reply {
-        if let Err(refusal) = self.leases.check(&command.leases()) {
+        let leases = command.leases();
+        if let Err(refusal) = self.leases.check(&leases) {
             return Reply::Refused(refusal);
+        }
+        let mut numbers = leases.iter().filter_map(|id| self.leases.number_of(*id));
+        if numbers.any(|number| self.is_lease_moving(number)) {
+            return Reply::WrongCluster(WrongCluster::Frozen);
         }
         if self.leases.are_full() && command.has_expiries() {
             return Reply::NoRoomForLeases;
@@ -79,7 +85,7 @@ impl Store {
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a Key, &'a Stored)> {
         let keys = self.map.range(Bound::Included(range.start.as_ref()));
-        keys.take_while(|(key, _)| range.ends_after(key.as_bytes()))
+        self.only_served(keys.take_while(|(key, _)| range.ends_after(key.as_bytes())))
     }
 
     /// Writes a key. The caller must keep `self.leases` consistent with `lease`.
@@ -110,14 +116,17 @@ impl Store {
 
     /// Returns the number of deleted keys: 0 or 1.
     pub(super) fn delete(&mut self, key: &[u8], revision: u64) -> u64 {
-        // Detach before the early return: a damaged snapshot may attach a lease to a missing key.
-        self.leases.detach(key);
-        let Some(before) = self.map.remove(key) else { return 0 };
-        self.revision = revision;
-        self.bytes -= (key.len() + before.value.len()) as u64;
-        let change = Change { key: Key::new(key), after: None, before: Some(before) };
-        self.history.push(revision, change);
-        1
+        self.change_key(key, |store| {
+            // Detach before the early return: a damaged snapshot may attach a lease to a missing
+            // key.
+            store.leases.detach(key);
+            let Some(before) = store.map.remove(key) else { return 0 };
+            store.revision = revision;
+            store.bytes -= (key.len() + before.value.len()) as u64;
+            let change = Change { key: Key::new(key), after: None, before: Some(before) };
+            store.history.push(revision, change);
+            1
+        })
     }
 }
 
@@ -191,14 +200,17 @@ impl Execution<'_> {
         let result = match operation {
             Operation::Put { key, value } => {
                 let value = value_to_keep(value, self.length);
-                self.store.leases.detach(&key);
-                self.store.put(&key, value, 0, self.revision)
+                self.store.change_key(&key, |store| {
+                    store.leases.detach(&key);
+                    store.put(&key, value, 0, self.revision)
+                })
             }
             Operation::Rewrite { key, value } => {
                 let old = self.store.map.get(key.as_ref()).ok_or(Refusal::NoKey)?;
                 let value =
                     value.map_or_else(|| old.value.clone(), |it| value_to_keep(it, self.length));
-                self.store.put(&key, value, old.lease, self.revision)
+                let lease = old.lease;
+                self.store.change_key(&key, |store| store.put(&key, value, lease, self.revision))
             }
             Operation::Query(query) => {
                 self.count_query(&query)?;
@@ -225,7 +237,9 @@ impl Execution<'_> {
                 self.listed(self.store.list(&query))?
             }
             Operation::Expire { key, expiry } => OperationResult::Expires {
-                found: self.store.set_expiry(&key, expiry, self.revision),
+                found: self
+                    .store
+                    .change_key(&key, |store| store.set_expiry(&key, expiry, self.revision)),
             },
             Operation::Transaction(inner) => {
                 let at = self.results.len();

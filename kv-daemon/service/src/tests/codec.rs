@@ -10,6 +10,7 @@ use crate::request::{
     Answer, Failure, LeaseAction, LeaseInfo, ListQuery, Listed, Outcome, ReadLevel, Reason, Record,
     TTL_MS,
 };
+use crate::sharding::{ShardAnswer, ShardRequest};
 
 /// Nodes of different versions talk to each other, so these bytes must not change without a new
 /// version number.
@@ -18,7 +19,7 @@ fn requests_have_these_bytes() {
     let parts =
         encode_request(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![7]))));
     let expected = [
-        &b"\x04\x01\0\0\0"[..],                                // version 4, put
+        &b"\x05\x01\0\0\0"[..],                                // version 5, put
         b"\x03\0\0\0\0\0\0\0key",                              // the key
         b"\0\0\0\0\0\0\0\0",                                   // the value follows the head
         b"\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", // if_match: revision 7
@@ -26,7 +27,7 @@ fn requests_have_these_bytes() {
         b"\x01\0\0\0\0\0\0\0\x05\0\0\0",                       // one value of 5 bytes
     ];
     assert_eq!((&parts.head[..], &parts.values[..]), (&expected.concat()[..], &b"value"[..]));
-    let expected = b"\x04\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
+    let expected = b"\x05\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
     assert_eq!(&encode_request(&delete("k")).to_bytes()[..], expected);
 }
 
@@ -34,13 +35,13 @@ fn requests_have_these_bytes() {
 fn results_have_these_bytes() {
     let put = Ok(Answer::Put { revision: 9, created: true, version: 1 });
     let expected = [
-        &b"\x04\0\0\0\0\x01\0\0\0"[..],              // version 4, success, put
+        &b"\x05\0\0\0\0\x01\0\0\0"[..],              // version 5, success, put
         b"\x09\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0", // revision 9, created, version 1
         b"\0\0\0\0\0\0\0\0",                         // no values
     ];
     assert_eq!(encode_result(&put).to_bytes(), expected.concat());
     let failed = Err(Failure { reason: Reason::LeaderLost, outcome: Some(Outcome::Unknown) });
-    let expected = b"\x04\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
+    let expected = b"\x05\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
     assert_eq!(&encode_result(&failed).to_bytes()[..], expected);
     let record =
         Record { value: bytes("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
@@ -76,7 +77,7 @@ fn invalid_requests_are_refused() {
     let put = encode_request(&put("k", "value")).to_bytes();
     let cases = [
         (Bytes::new(), "no bytes"),
-        (with(0, 1), "version 1, expected 4"),
+        (with(0, 1), "version 1, expected 5"),
         (with(1, 9), "invalid request: "),
         (with(14, 2), "invalid request: "),
         (with(16, 1), "invalid request: "),
@@ -162,6 +163,7 @@ fn any_request() -> impl Strategy<Value = Request> {
         }),
         (key(), any_condition()).prop_map(|(key, condition)| Request::Delete { key, condition }),
         command::any_command().prop_map(Command::into_request),
+        any::<u64>().prop_map(|epoch| ShardRequest::Report { known: Epoch(epoch) }.into()),
         (any_lease_action(), prop::option::of(key()), any_retry_key())
             .prop_map(|(action, key, retry_key)| Request::Lease { action, key, retry_key }),
         (query, any_level()).prop_map(|(query, level)| Request::List {
@@ -207,7 +209,7 @@ fn any_reason() -> impl Strategy<Value = Reason> {
         any::<String>().prop_map(|why| Reason::Invalid { why }),
         any::<String>().prop_map(|why| Reason::MapRefused { why }),
         any::<u64>().prop_map(|epoch| Reason::MapBehind { epoch }),
-        Just(Reason::Importing),
+        Just(Reason::Moving),
         any_name().prop_map(|cluster| Reason::Unreachable { cluster }),
         any_name().prop_map(|cluster| Reason::MapMissing { cluster }),
         prop::collection::btree_map(any_name(), prop::collection::vec(any_bytes(1..9), 0..3), 0..3)
@@ -228,8 +230,15 @@ fn any_listed() -> impl Strategy<Value = Listed> {
     let items = prop::collection::vec((any_bytes(1..9), any_record()), 0..4);
     let next = prop::option::of(any_bytes(1..9));
     let shape = prop_oneof![Just(ListShape::Items), Just(ListShape::Keys), Just(ListShape::Count)];
-    (shape, items, any::<u64>(), next, any::<u64>()).prop_map(
-        |(shape, items, count, next, revision)| Listed { shape, items, count, next, revision },
+    (shape, items, next, any::<[u64; 3]>()).prop_map(
+        |(shape, items, next, [count, revision, slots_digest])| Listed {
+            shape,
+            items,
+            count,
+            next,
+            revision,
+            slots_digest,
+        },
     )
 }
 
@@ -264,6 +273,7 @@ fn any_result() -> impl Strategy<Value = Result<Answer, Failure>> {
         (prop::option::of(any::<u64>()), any::<u64>())
             .prop_map(|(current, revision)| Ok(Answer::ConditionFailed { current, revision })),
         any_listed().prop_map(|listed| Ok(Answer::Listed(listed))),
+        any_bytes(0..9).prop_map(|piece| Ok(Answer::Shard(ShardAnswer::Piece(piece)))),
         any_transaction_result().prop_map(|result| Ok(Answer::Transaction(result))),
         prop::collection::vec(any::<u64>(), 0..4).prop_map(|ids| Ok(Answer::Leases(ids))),
         (

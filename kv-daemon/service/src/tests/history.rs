@@ -14,7 +14,6 @@ use crate::request::{Event, EventId};
 use crate::store::command::encode_compact;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
-use crate::upkeep::{ANSWERS_KEPT_FOR, Upkeep};
 use crate::watch::Watch;
 
 fn compact(store: &mut Store, revision: u64) {
@@ -111,7 +110,7 @@ fn the_leader_compacts_a_history_that_is_too_large() {
         apply(&mut store, &command.encode());
     }
     let due = |store: &SharedStore, history_bytes_max| {
-        let upkeep = Upkeep { history_bytes_max, answers_kept_for: ANSWERS_KEPT_FOR };
+        let upkeep = Upkeep { history_bytes_max, ..UPKEEP };
         upkeep.due(store, || Time(0), Term(1), Index(1))
     };
     let mut steps = 0;

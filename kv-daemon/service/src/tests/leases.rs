@@ -13,7 +13,6 @@ use crate::store::command::{Keys, Operation, Refusal};
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
 use crate::units::parse_duration;
-use crate::upkeep::{ANSWERS_KEPT_FOR, Upkeep};
 
 /// A store and its log.
 #[derive(Default)]
@@ -41,8 +40,7 @@ impl Node {
     }
 
     fn due(&self, now: u64, term: u64) -> Vec<Bytes> {
-        let upkeep = Upkeep { history_bytes_max: u64::MAX, answers_kept_for: ANSWERS_KEPT_FOR };
-        upkeep.due(&self.store, || ms(now), Term(term), Index(self.index))
+        UPKEEP.due(&self.store, || ms(now), Term(term), Index(self.index))
     }
 
     /// The keys that exist.
@@ -217,11 +215,9 @@ fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
     node.put("a", AFTER_A_SECOND);
     node.put("b", AFTER_A_SECOND);
     let mut snapshot = pieces(node.store.snapshot()).concat();
-    // The header has 41 bytes and ends with the length of the leases and answers. That section ends
-    // with the last key, the number of its lease, and one byte for the empty list of answers.
-    let end = 41 + usize::from(snapshot[37]);
-    assert_eq!(snapshot[end - 3..end], [b'b', 2, 0]);
-    snapshot[end - 3..end - 1].copy_from_slice(&[key, number]);
+    // The leases come before the records. They end with the last key and the number of its lease.
+    let at = snapshot.windows(3).position(|bytes| bytes == b"\x01b\x02").unwrap();
+    snapshot[at + 1..at + 3].copy_from_slice(&[key, number]);
     snapshot.into()
 }
 

@@ -10,6 +10,7 @@ mod folders;
 mod history;
 mod leases;
 mod model;
+mod moves;
 mod ownership;
 mod query;
 mod quota;
@@ -25,6 +26,14 @@ use crate::request::{
     Condition, ListQuery, ListShape, OperationResult, Request, RevisionMatch, TransactionResult,
 };
 use crate::store::command::{Command, Reply};
+use crate::upkeep::{ANSWERS_KEPT_FOR, FROZEN_MAX, Upkeep};
+
+/// The usual times, and no limit for the history.
+const UPKEEP: Upkeep = Upkeep {
+    history_bytes_max: u64::MAX,
+    answers_kept_for: ANSWERS_KEPT_FOR,
+    frozen_max: FROZEN_MAX,
+};
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())

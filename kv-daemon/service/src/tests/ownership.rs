@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use carp::ownership::MapProgress;
 use carp::shard_map::Epoch;
-use carp::{Change, Member, MemberId, Ownership, ShardMap, SlotBits};
+use carp::{Change, MapRefused, Member, MemberId, Ownership, ShardMap, SlotBits};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals;
 use raft_core::state_machine::StateMachine;
@@ -18,13 +17,13 @@ use super::*;
 use crate::call::{Call, Forwarded, Input, LEADER_WAIT_MAX, Limits, Phase, Step, View};
 use crate::request::{Answer, Failure, ListQuery, Outcome, ReadLevel, Reason};
 use crate::store::command::{Compare, Keys, Operation, Test};
-use crate::store::ownership::{ShardCommand, WrongCluster};
+use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, Store};
 
 const ME: NodeId = NodeId(1);
 
-fn id(name: &str) -> MemberId {
+pub(super) fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
@@ -40,15 +39,8 @@ fn after(map: &ShardMap, change: Change) -> ShardMap {
     next
 }
 
-fn set_map(me: &str, map: &ShardMap) -> Bytes {
-    ShardCommand::SetMap { cluster: id(me), text: map.to_json().into() }.encode()
-}
-
-fn complete_handoffs(epochs: &[(&str, u64)]) -> Bytes {
-    let reports = epochs.iter().map(|(name, epoch)| {
-        (id(name), MapProgress { epoch: Epoch(*epoch), released_up_to: Epoch(*epoch) })
-    });
-    ShardCommand::CompleteHandoffs { reports: reports.collect() }.encode()
+pub(super) fn set_map(me: &str, map: &ShardMap) -> Bytes {
+    SetMap { cluster: id(me), text: map.to_json().into() }.encode()
 }
 
 /// The `n`-th key that `cluster` owns, counted from 0.
@@ -63,19 +55,10 @@ fn set_reply(epoch: u64, changed: bool) -> Reply {
 
 #[test]
 fn commands_have_these_bytes() {
-    let set = ShardCommand::SetMap { cluster: id("a"), text: bytes("{}") };
+    let set = SetMap { cluster: id("a"), text: bytes("{}") };
     assert_eq!(&set.encode()[..], b"\x02\x01a{}");
-    let expected = b"\x03\x01\0\x01b\x07\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0";
-    assert_eq!(&complete_handoffs(&[("b", 7)])[..], expected);
-    for command in [set.encode(), complete_handoffs(&[("b", 7), ("c", 9)])] {
-        assert_eq!(ShardCommand::decode(&command).unwrap().encode(), command);
-        for cut in 0..command.len() {
-            if command[0] == 3 || cut < 3 {
-                ShardCommand::decode(&command.slice(..cut)).expect_err("the command is truncated");
-            }
-        }
-    }
-    for junk in [&b"\x02\x00{}"[..], b"\x02\x02a b", b"\x03\xff\xff", b"\x03\0\0x"] {
+    assert_eq!(SetMap::decode(&set.encode()), Ok(set));
+    for junk in [&b"\x02"[..], b"\x02\x01", b"\x02\x00{}", b"\x02\x02a b", b"\x0b", b"\x0b\x09"] {
         let mut store = Store::default();
         let reply = store.apply(&Bytes::copy_from_slice(junk));
         assert!(matches!(reply, Reply::Malformed(_)), "{junk:?}: {reply:?}");
@@ -100,10 +83,7 @@ fn a_refused_map_leaves_the_old_one_in_use() {
         (set_map("a", &after(&first, Change::Weight(id("a"), 4))), "has epoch 2 too"),
         (set_map("b", &after(&second, Change::Drain(id("b")))), "called a in its log, not b"),
         (set_map("a", &map_of(&["b", "c"])), "cannot replace"),
-        (
-            ShardCommand::SetMap { cluster: id("a"), text: bytes("{") }.encode(),
-            "not a shard map in JSON",
-        ),
+        (SetMap { cluster: id("a"), text: bytes("{") }.encode(), "not a shard map in JSON"),
     ];
     for (command, why) in refused {
         let Reply::MapRefused(refused) = store.apply(&command) else {
@@ -112,10 +92,6 @@ fn a_refused_map_leaves_the_old_one_in_use() {
         assert!(refused.to_string().contains(why), "{refused} / {why}");
         assert_eq!(store, before);
     }
-    let mut alone = Store::default();
-    let refused = alone.apply(&set_map("c", &first));
-    assert!(matches!(&refused, Reply::MapRefused(why) if why.to_string().contains("not a member")));
-    assert_eq!((alone.revision(), alone.ownership()), (1, None));
 }
 
 #[test]
@@ -137,11 +113,6 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
     }
     assert_eq!(store.apply(&set_map("a", &map)), set_reply(1, true));
     assert!(store.get(ours.as_bytes()).unwrap().is_some());
-    let drained = after(&map, Change::Drain(id("a")));
-    let Reply::MapRefused(refused) = store.apply(&set_map("a", &drained)) else {
-        panic!("accepted")
-    };
-    assert!(refused.to_string().contains("holds 1 key "), "{refused}");
 }
 
 /// Regression (seed 15428): a restarted leader proposed such a transaction before it had applied
@@ -198,31 +169,6 @@ fn keys_of_other_clusters_are_neither_read_nor_written() {
 }
 
 #[test]
-fn a_slot_is_not_served_until_its_previous_owner_has_handed_it_over() {
-    let first = map_of(&["a", "b"]);
-    let second = after(&first, Change::Drain(id("b")));
-    let mut store = Store::default();
-    store.apply(&set_map("a", &first));
-    assert_eq!(store.apply(&set_map("a", &second)), set_reply(2, true));
-    let key = key_of(&first, "b", 0);
-    let write = encoded(&put(&key, "v"));
-    assert_eq!(store.apply(&write), Reply::WrongCluster(WrongCluster::Elsewhere));
-    assert_eq!(
-        store.apply(&complete_handoffs(&[("b", 1)])),
-        Reply::HandoffsCompleted { changed: false }
-    );
-    assert_eq!(store.apply(&write), Reply::WrongCluster(WrongCluster::Elsewhere));
-    assert_eq!(
-        store.apply(&complete_handoffs(&[("b", 2)])),
-        Reply::HandoffsCompleted { changed: true }
-    );
-    assert!(matches!(store.apply(&write), Reply::Transaction(result) if result.succeeded));
-    let mut without_map = Store::default();
-    let reply = without_map.apply(&complete_handoffs(&[("b", 2)]));
-    assert_eq!(reply, Reply::HandoffsCompleted { changed: false });
-}
-
-#[test]
 fn a_snapshot_contains_the_ownership() {
     let first = map_of(&["a", "b"]);
     let second = after(&first, Change::Drain(id("b")));
@@ -238,10 +184,7 @@ fn a_snapshot_contains_the_ownership() {
     assert!(restored.view() == store.view());
     assert_eq!(restored.view().digest(), store.view().digest());
     let ownership = restored.ownership().unwrap();
-    assert_eq!(
-        (ownership.slots_serving(), ownership.slots_importing(), restored.map_epoch()),
-        (8, 8, Some(2))
-    );
+    assert_eq!((ownership.slots_serving(), restored.map_epoch()), (16, Some(2)));
 }
 
 /// The shard map is so large that it does not fit into one piece (chunk) of a snapshot.
@@ -284,7 +227,7 @@ fn ownership_of(map: &ShardMap) -> Ownership {
     Ownership::install(None, &id("a"), map.clone(), |_| 0).unwrap().unwrap()
 }
 
-fn view(ownership: &Ownership) -> View<'_> {
+pub(super) fn view(ownership: &Ownership) -> View<'_> {
     View {
         me: ME,
         leader: Some(ME),
@@ -295,15 +238,15 @@ fn view(ownership: &Ownership) -> View<'_> {
     }
 }
 
-fn call(request: &Request, hops: u8, epoch: Option<u64>) -> Call {
+pub(super) fn call(request: &Request, hops: u8, epoch: Option<u64>) -> Call {
     Call::new(request.clone(), ms(5000), hops, Limits::default()).with_client_epoch(epoch)
 }
 
-fn get(key: &str) -> Request {
+pub(super) fn get(key: &str) -> Request {
     Request::Get { key: bytes(key), revision: None, level: ReadLevel::Linearizable }
 }
 
-fn failed(reason: Reason, outcome: Option<Outcome>) -> Step {
+pub(super) fn failed(reason: Reason, outcome: Option<Outcome>) -> Step {
     Step::Answer(Err(Failure { reason, outcome }))
 }
 
@@ -412,51 +355,20 @@ fn a_request_that_the_store_refuses_is_forwarded() {
     assert_eq!(read.step(ms(2), &view(&now), Input::WrongCluster), forwarded);
 }
 
-#[test]
-fn a_key_that_is_taken_over_is_served_by_its_previous_owner_if_known() {
-    let first = map_of(&["a", "b"]);
-    let second = after(&first, Change::Drain(id("b")));
-    let ownership =
-        Ownership::install(Some(&ownership_of(&first)), &id("a"), second.clone(), |_| 0);
-    let ownership = ownership.unwrap().unwrap();
-    let key = key_of(&first, "b", 0);
-    // The request is forwarded even for a client that keeps its own shard map: if redirected, the
-    // client would only come back to this cluster.
-    let step = call(&put(&key, "v"), 0, Some(2)).step(ms(0), &view(&ownership), Input::Begin);
-    let urls = vec!["http://b:1".to_owned()];
-    assert_eq!(step, Step::ForwardToCluster { cluster: id("b"), urls, hops: 1 });
-
-    let joined_late = ownership_of(&second);
-    let mut waiting = call(&put(&key, "v"), 0, None);
-    let step = waiting.step(ms(0), &view(&joined_late), Input::Begin);
-    assert_eq!(step, Step::WaitForLeader { until: ms(20) });
-    let wait_end = ms(0) + LEADER_WAIT_MAX;
-    let step = waiting.step(wait_end, &view(&joined_late), Input::Waited);
-    assert_eq!(step, failed(Reason::Importing, Some(Outcome::NotApplied)));
-}
-
-/// A request that times out while waiting for another cluster fails with `Importing` or
-/// `Unreachable`, whether or not this cluster has a leader.
+/// The reason is the same whether or not this cluster has a leader.
 #[test]
 fn a_request_that_waits_for_another_cluster_names_the_reason_at_its_deadline() {
-    let first = map_of(&["a", "b"]);
-    let theirs = put(&key_of(&first, "b", 0), "v");
-    let serves_nothing = ownership_of(&after(&first, Change::Drain(id("b"))));
-    let unreachable = Reason::Unreachable { cluster: id("b") };
-    for (ownership, reason) in
-        [(serves_nothing, Reason::Importing), (ownership_of(&first), unreachable)]
-    {
-        for leader in [Some(ME), None] {
-            let view = View { leader, ..view(&ownership) };
-            let mut waiting = Call::new(theirs.clone(), ms(10), 0, Limits::default());
-            let mut step = waiting.step(ms(0), &view, Input::Begin);
-            if matches!(step, Step::ForwardToCluster { .. }) {
-                step = waiting.step(ms(0), &view, Input::Forwarded(Forwarded::NothingSent));
-            }
-            assert_eq!(step, Step::WaitForLeader { until: ms(10) });
-            let step = waiting.step(ms(10), &view, Input::Waited);
-            assert_eq!(step, failed(reason.clone(), Some(Outcome::NotApplied)));
-        }
+    let map = map_of(&["a", "b"]);
+    let (ownership, theirs) = (ownership_of(&map), put(&key_of(&map, "b", 0), "v"));
+    for leader in [Some(ME), None] {
+        let view = View { leader, ..view(&ownership) };
+        let mut waiting = Call::new(theirs.clone(), ms(10), 0, Limits::default());
+        waiting.step(ms(0), &view, Input::Begin);
+        let step = waiting.step(ms(0), &view, Input::Forwarded(Forwarded::NothingSent));
+        assert_eq!(step, Step::WaitForLeader { until: ms(10) });
+        let step = waiting.step(ms(10), &view, Input::Waited);
+        let unreachable = Reason::Unreachable { cluster: id("b") };
+        assert_eq!(step, failed(unreachable, Some(Outcome::NotApplied)));
     }
 }
 
@@ -480,8 +392,8 @@ fn a_map_is_proposed_like_a_write_and_a_refusal_is_reported() {
 
     let mut refused = call(&request, 0, None);
     refused.step(ms(0), &view, Input::Begin);
-    let reply = Store::default().apply(&set_map("c", &map));
-    let why = "this cluster, c, is not a member of the shard map".to_owned();
+    let refusal = MapRefused::HoldsKeys { keys: 2 };
+    let (why, reply) = (refusal.to_string(), Reply::MapRefused(Box::new(refusal)));
     let step = refused.step(ms(1), &view, applied(reply));
     assert_eq!(step, failed(Reason::MapRefused { why }, Some(Outcome::NotApplied)));
 

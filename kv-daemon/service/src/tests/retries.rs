@@ -14,7 +14,6 @@ use crate::store::LogCommand;
 use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::Operation;
 use crate::store::shared::SharedStore;
-use crate::upkeep::Upkeep;
 
 fn once(request: Request, key: &str) -> Request {
     let retry_key = Some(bytes(key));
@@ -75,7 +74,7 @@ fn a_refused_write_does_not_use_up_its_retry_key() {
 fn answers_are_forgotten_after_their_time_and_not_to_make_room() {
     let mut store = SharedStore::new();
     let answers_kept_for = Duration::from_secs(100);
-    let upkeep = Upkeep { history_bytes_max: u64::MAX, answers_kept_for };
+    let upkeep = Upkeep { answers_kept_for, ..UPKEEP };
     let mut index = 0;
     let mut write = |store: &mut SharedStore, name: u32| {
         index += 1;

@@ -170,7 +170,7 @@ impl Context {
         }
         let ownership = self.shared.node.serving().and_then(|it| it.store.ownership());
         let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
-        if 1 < clusters.len() && routing_key(range).is_none() {
+        if ownership.as_ref().is_some_and(|it| it.is_shared()) && routing_key(range).is_none() {
             return Err(several_clusters(clusters.iter().map(|it| &it.id)));
         }
         Ok(())

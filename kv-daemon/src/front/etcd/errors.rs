@@ -50,7 +50,7 @@ pub fn of_reason(reason: Reason) -> Status {
         Reason::Unreachable { cluster } | Reason::MapMissing { cluster } => {
             Status::new(Code::Unavailable, format!("the cluster {cluster} does not serve its keys"))
         }
-        Reason::Importing | Reason::MapBehind { .. } => {
+        Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
         // This API sends no idempotency keys and no shard maps.

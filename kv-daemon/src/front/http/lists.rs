@@ -194,7 +194,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
 /// This cluster's part of the shard map; `None` if no other cluster shares the keys.
 fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
     let ownership = node.serving()?.store.ownership()?;
-    (1 < ownership.shard_map().members().len()).then_some(ownership)
+    ownership.is_shared().then_some(ownership)
 }
 
 /// The keys that `prefix`, `start` and `end` select together.

@@ -18,7 +18,7 @@ const REDIRECT: (&str, &str) =
     ("redirect", "a follower answers with 307 and the URL at the leader");
 
 /// The query parameters of the requests for keys, besides the common `timeout` and `pretty`.
-const PARAMS: [Params; 11] = [
+const PARAMS: [Params; 12] = [
     (
         "/kv/{key}",
         "get",
@@ -95,6 +95,7 @@ const PARAMS: [Params; 11] = [
     ("/leases/{id}", "get", &[KEY_OF_LEASE]),
     ("/leases/{id}", "delete", &[KEY_OF_LEASE]),
     ("/leases/{id}", "post", &[KEY_OF_LEASE]),
+    ("/carp/members/{id}", "delete", &[("accept_data_loss", "forget a cluster that is lost")]),
 ];
 
 pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refused> {

@@ -379,10 +379,10 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             )
             .with(json!({ "owners": owners }))
         }
-        Reason::Importing => unavailable(
-            "importing",
-            "the key is being moved to this cluster",
-            "Its previous owner still serves it; see POST /carp/check.",
+        Reason::Moving => unavailable(
+            "moving",
+            "the key is moving to another cluster",
+            "The last step of the move takes longer than usual; see GET /carp/moves.",
         ),
         Reason::Unreachable { cluster } => {
             let detail = format!("No node of {cluster} answers; see its GET /health.");
@@ -572,7 +572,7 @@ mod tests {
             (Reason::TooManyKeys, 400, "too-many-keys"),
             (Reason::Moved(Box::new(moved)), 421, "moved"),
             (Reason::SeveralClusters { owners: BTreeMap::new() }, 409, "keys-apart"),
-            (Reason::Importing, 503, "importing"),
+            (Reason::Moving, 503, "moving"),
             (Reason::Unreachable { cluster: cluster.clone() }, 503, "unreachable"),
             (Reason::MapBehind { epoch: 2 }, 503, "map-behind"),
             (Reason::MapMissing { cluster }, 503, "map-missing"),

@@ -1,6 +1,7 @@
 //! The input of every handler: the parsed request, and the state that all requests share. Nothing
 //! in this file is specific to one endpoint.
 
+use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
@@ -155,7 +156,9 @@ impl<'a> RequestContext<'a> {
         }
         Ok(RequestOrigin {
             hops: self.number(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
-            epoch: self.number(&EPOCH, "Carp-Epoch")?,
+            epoch: self
+                .number(&EPOCH, "Carp-Epoch")?
+                .map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
         })
     }
 

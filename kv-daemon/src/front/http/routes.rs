@@ -12,12 +12,13 @@ use warp::http::{HeaderValue, StatusCode};
 use super::dispatch::TIMEOUT_MAX;
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext};
-use super::sharding::{ask, change, show};
+use super::sharding::{ask, change, moves, show};
 use super::{
     admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, watch,
 };
 use crate::front::access::Role;
 use crate::observe::status;
+use crate::sharding::change::MapChange;
 
 /// The future that a handler returns. Boxed, so that the future of a request is small and all
 /// handlers have one type.
@@ -216,6 +217,32 @@ pub static ROUTES: &[Route] = &[
         "what a change would move",
         &[("POST", |it| Box::pin(change::plan(it)))],
     ),
+    Route::new("/carp/members", "adds a cluster", &[("POST", |it| Box::pin(moves::add(it)))]),
+    Route::new(
+        "/carp/members/{id}",
+        "PATCH drains a cluster or sets its weight, DELETE removes it",
+        &[
+            ("PATCH", |it| Box::pin(moves::update(it))),
+            ("DELETE", |it| Box::pin(moves::remove(it))),
+        ],
+    ),
+    Route::new("/carp/moves", "the slots that move", &[("GET", |it| Box::pin(moves::show(it)))]),
+    Route::new(
+        "/carp/moves/pause",
+        "suspends the moves",
+        &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(true))))],
+    ),
+    Route::new(
+        "/carp/moves/resume",
+        "continues the moves",
+        &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(false))))],
+    ),
+    Route::new(
+        "/carp/moves/cancel",
+        "leaves all slots where they are now",
+        &[("POST", |it| Box::pin(moves::control(it, MapChange::Cancel)))],
+    ),
+    Route::new("/carp/limit", "the speed of moves", &[("PUT", |it| Box::pin(moves::limit(it)))]),
     Route::new(
         "/carp/check",
         "whether all clusters have the same map",

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use carp::Moved;
 use futures_util::stream;
 use serde_json::json;
 use warp::Reply;
@@ -30,7 +31,7 @@ use kv_service::request::{Event, EventId, Failure, Reason, Record};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::units::parse_duration;
-use kv_service::watch::Watch;
+use kv_service::watch::{Interruption, Watch};
 
 /// How often an idle watch sends a `progress` event with the revision it has reached. Sending also
 /// shows whether the connection still works.
@@ -64,7 +65,6 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     if serving.handle.status().restoring {
         return Err(Failure::without_outcome(Reason::Restoring).into());
     }
-    redirect_if_not_owner(serving, &range)?;
     let last_seen = context.headers.get(&LAST_EVENT_ID).map(|id| id.to_str().unwrap_or_default());
     let next = match (last_seen, from) {
         (Some(last_seen), _) => position_after(last_seen).ok_or_else(|| {
@@ -76,7 +76,17 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     // The first events are read here, so that a position that is too old is answered with 410.
     let mut watch = Watch::from(range, next);
-    let ready = open.read(&mut watch, &serving.store).map_err(compacted)?.into();
+    let ready = match open.read(&mut watch, &serving.store) {
+        Ok(events) => events.into(),
+        Err(Interruption::Compacted(Compacted { oldest })) => {
+            return Err(Failure::without_outcome(Reason::Compacted { oldest }).into());
+        }
+        Err(Interruption::Moved) if watch.next() == next => {
+            return Err(moved(serving, watch.range()));
+        }
+        // The stream tells the client the position at which to continue in the other cluster.
+        Err(Interruption::Moved) => VecDeque::new(),
+    };
     let events = Events {
         api: Arc::clone(context.api),
         access: context.access.clone(),
@@ -113,7 +123,9 @@ pub async fn wait_for_change(
     }
     let (range, begin) = (KeyRange::of_key(key), Instant::now());
     let serving = context.serving()?;
-    redirect_if_not_owner(serving, &range)?;
+    if serving.store.get(key).is_err() {
+        return Err(moved(serving, &range));
+    }
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     let (record, now) = serving.store.get(key).unwrap_or_default();
     let after = match record {
@@ -124,7 +136,7 @@ pub async fn wait_for_change(
         None => index,
     };
     let mut watch = Watch::from(range, EventId { revision: after.saturating_add(1), number: 0 });
-    // A read error (the position has been compacted) also ends the wait.
+    // A read error (the position has been compacted, or the key has moved) also ends the wait.
     while open.read(&mut watch, &serving.store).is_ok_and(|events| events.is_empty())
         && !open.has_ended()
     {
@@ -139,18 +151,16 @@ pub async fn wait_for_change(
     Ok(())
 }
 
-/// Redirects the client if another cluster owns the keys. A watch lasts too long to be forwarded.
-fn redirect_if_not_owner(serving: &Serving, range: &KeyRange) -> Result<(), Refused> {
-    let Some(ownership) = serving.store.ownership() else { return Ok(()) };
-    let moved = routing_key(range).and_then(|key| ownership.redirect(key));
-    match moved {
-        Some(moved) => Err(Failure::without_outcome(Reason::Moved(Box::new(moved))).into()),
-        None => Ok(()),
-    }
+/// The cluster that owns the keys of a watch, if it is another one.
+fn redirect(serving: &Serving, range: &KeyRange) -> Option<Moved> {
+    serving.store.ownership()?.redirect(routing_key(range)?)
 }
 
-fn compacted(Compacted { oldest }: Compacted) -> Box<Problem> {
-    Failure::without_outcome(Reason::Compacted { oldest }).into()
+/// The refusal of a watch whose keys this cluster does not serve. A watch lasts too long to be
+/// forwarded.
+fn moved(serving: &Serving, range: &KeyRange) -> Box<Problem> {
+    let reason = redirect(serving, range).map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
+    Failure::without_outcome(reason).into()
 }
 
 /// The state of one watch's event stream.
@@ -186,7 +196,8 @@ impl Events {
             if let Some(event) = self.ready.pop_front() {
                 return Some((self.render(&event).await, Some(self)));
             }
-            let store = &self.open.node().serving()?.store;
+            let serving = self.open.node().serving()?;
+            let store = &serving.store;
             match self.open.read(&mut self.watch, store) {
                 Ok(events) if !events.is_empty() => self.ready = events.into(),
                 // Report progress even if changes to other keys keep waking this watch.
@@ -201,7 +212,12 @@ impl Events {
                 Ok(_) => {
                     let _ = tokio::time::timeout(QUIET_INTERVAL, self.open.changed()).await;
                 }
-                Err(Compacted { oldest }) => {
+                Err(Interruption::Moved) => {
+                    let data = redirect(serving, self.watch.range())?.to_json();
+                    let event = sse::Event::default().id(self.position()).event("moved");
+                    return Some((event.data(data), None));
+                }
+                Err(Interruption::Compacted(Compacted { oldest })) => {
                     let data = json!({ "oldest_revision": oldest }).to_string();
                     return Some((sse::Event::default().event("compacted").data(data), None));
                 }
@@ -227,13 +243,16 @@ impl Events {
     /// Tells the client the revision up to which it has seen everything. The client can resume from
     /// that revision.
     fn progress(&self) -> sse::Event {
+        let data = json!({ "revision": self.watch.next().revision.saturating_sub(1) }).to_string();
+        sse::Event::default().id(self.position()).event("progress").data(data)
+    }
+
+    /// The id after which the watch continues.
+    fn position(&self) -> String {
         let EventId { revision, number } = self.watch.next();
-        let complete = revision.saturating_sub(1);
-        let id = match number.checked_sub(1) {
+        match number.checked_sub(1) {
             Some(last) => EventId { revision, number: last }.to_string(),
-            None => complete.to_string(),
-        };
-        let data = json!({ "revision": complete }).to_string();
-        sse::Event::default().id(id).event("progress").data(data)
+            None => revision.saturating_sub(1).to_string(),
+        }
     }
 }

@@ -22,6 +22,10 @@ pub struct Setup {
     /// `--data-dir`. The output goes to `<data>.stderr` and `<data>.stdout` beside it.
     pub data: PathBuf,
     pub flags: Vec<String>,
+    /// The build of `kv-daemon` to run.
+    pub program: PathBuf,
+    /// `RUST_LOG`, if the test reads lines that are not logged by default.
+    pub log_filter: Option<String>,
 }
 
 /// A process that was started. It is killed on drop. If the test failed, the end of its log is
@@ -51,6 +55,8 @@ impl Setup {
             peers: Vec::new(),
             data: root.join(name),
             flags: Vec::new(),
+            program: env!("CARGO_BIN_EXE_kv-daemon").into(),
+            log_filter: None,
         }
     }
 
@@ -61,12 +67,13 @@ impl Setup {
 
     /// The command that starts the node. `KV_...` variables of the environment are removed.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv-daemon"));
+        let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KV_") {
                 command.env_remove(name);
             }
         }
+        command.envs(self.log_filter.as_ref().map(|filter| ("RUST_LOG", filter)));
         // Form a cluster at once, without first waiting to be contacted by an existing one.
         command.env("KV_FORM_AFTER", "0s");
         command.args(["--id", &self.name, "--port", &self.port.to_string(), "--data-dir"]);

@@ -4,6 +4,7 @@ use std::hash::Hasher;
 
 use bytes::{Buf, Bytes};
 use kv_service::backup;
+use kv_service::store::moves::{ExportStep, MoveCommand};
 use kv_service::store::shared::SharedStore;
 use raft_core::membership::NAME_BYTES_MAX;
 use raft_core::state_machine::{Malformed, Restore, StateMachine};
@@ -18,6 +19,7 @@ use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use twox_hash::XxHash64;
 
 use super::messages::apply_samples;
+use super::moves::{SAMPLE_MOVE, apply};
 
 pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) };
 
@@ -233,14 +235,28 @@ pub fn store(input: &[u8]) -> bool {
         assert_eq!(parts.as_ref().map(view), whole.as_ref().ok().map(view));
     }
     let Ok(mut store) = whole else { return false };
-    let mut source = store.snapshot();
-    let again = restore(std::iter::from_fn(|| source.next_piece()));
-    assert_eq!(again.expect("the store's own snapshot is valid").view(), store.view());
+    check_snapshot(&store);
     apply_samples(&mut store);
+    let id = || SAMPLE_MOVE.id.clone();
+    let release = MoveCommand::Export(id(), ExportStep::Release);
+    for command in [release, MoveCommand::Activate(id(), 1), MoveCommand::Drop] {
+        apply(&mut store, command.encode());
+    }
     true
 }
 
-fn restore(pieces: impl IntoIterator<Item = Bytes>) -> Result<SharedStore, Malformed> {
+/// Checks that a store can be restored from its own snapshot.
+pub fn check_snapshot(store: &SharedStore) {
+    let again = restore([snapshot_bytes(store)]);
+    assert_eq!(again.expect("the store's own snapshot is valid").view(), store.view());
+}
+
+pub fn snapshot_bytes(store: &SharedStore) -> Bytes {
+    let mut source = store.snapshot();
+    std::iter::from_fn(|| source.next_piece()).collect::<Vec<_>>().concat().into()
+}
+
+pub fn restore(pieces: impl IntoIterator<Item = Bytes>) -> Result<SharedStore, Malformed> {
     let mut store = SharedStore::new();
     store.restore(Restore::Begin)?;
     pieces.into_iter().try_for_each(|piece| store.restore(Restore::Piece(piece)))?;

@@ -8,13 +8,16 @@ use kv_client::json::ValueEncoding;
 use kv_client::json::transaction_result::ResultJson;
 use kv_service::codec::{decode_request, decode_result, encode_request, encode_result};
 use kv_service::frame::{read_answer, read_request, take_frame};
-use kv_service::request::{Answer, Expiry};
+use kv_service::request::{Answer, Expiry, Request};
 use kv_service::store::command::{Command, Operation};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
+
+use super::files::check_snapshot;
+use super::moves::{SAMPLE_MOVE, apply};
 
 /// The messages of Raft. The input is a stream of frames, or one frame without its length and CRC.
 pub fn frames(input: &[u8]) -> bool {
@@ -55,12 +58,15 @@ pub fn forwarding(input: &[u8]) -> bool {
     is_valid
 }
 
-/// Requests that a node forwards.
+/// Requests that a node forwards, or that another cluster sends.
 pub fn requests(input: &[u8]) -> bool {
     let Ok(request) = decode_request(&Bytes::copy_from_slice(input)) else { return false };
     assert_eq!(decode_request(&encode_request(&request).to_bytes()).as_ref(), Ok(&request));
     if let Some(command) = Command::encode_request(&request) {
         LogCommand::decode(&command).expect("a valid request becomes a valid command");
+    }
+    if let Request::Shard(request) = &request {
+        SAMPLE_MOVE.stores().for_each(|store| drop(request.read(&store.view())));
     }
     true
 }
@@ -76,7 +82,8 @@ pub fn results(input: &[u8]) -> bool {
     true
 }
 
-/// Commands of the log. Each must have exactly one encoding, and applying it must be deterministic.
+/// Commands of the log. Applying one must be deterministic. A step of a move must leave a valid
+/// store in each state of a move, and any other command must have exactly one encoding.
 pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
@@ -84,6 +91,13 @@ pub fn commands(input: &[u8]) -> bool {
         LogCommand::Once { command, .. } => {
             let inner = encoded(command).expect("only these commands can have a retry key");
             assert!(bytes.ends_with(&inner), "{command:?} has another encoding: {inner:?}");
+        }
+        LogCommand::Move(step) => {
+            assert_eq!(LogCommand::decode(&step.encode()).as_ref(), Ok(&command));
+            for mut store in SAMPLE_MOVE.stores() {
+                apply(&mut store, bytes.clone());
+                check_snapshot(&store);
+            }
         }
         command => assert_eq!(encoded(command).unwrap_or(bytes.clone()), bytes, "{command:?}"),
     }
@@ -100,7 +114,8 @@ pub fn commands(input: &[u8]) -> bool {
 fn encoded(command: &LogCommand) -> Option<Bytes> {
     match command {
         LogCommand::Transaction(command, _) => Some(command.encode()),
-        LogCommand::Sharding(command) => Some(command.encode()),
+        LogCommand::SetMap(command) => Some(command.encode()),
+        LogCommand::Move(command) => Some(command.encode()),
         LogCommand::Lease(command) => Some(command.encode()),
         LogCommand::Checkpoint => Some(LogCommand::encode_checkpoint()),
         LogCommand::Once { .. } | LogCommand::Compact(_) | LogCommand::Forget(_) => None,

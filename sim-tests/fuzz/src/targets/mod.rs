@@ -8,6 +8,7 @@
 pub mod etcd;
 pub mod files;
 pub mod messages;
+pub mod moves;
 pub mod texts;
 
 use std::alloc::System;
@@ -18,12 +19,13 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 type Target = fn(&[u8]) -> bool;
 
 /// The name of each target is also that of its folder in `corpora`.
-pub const TARGETS: [(&str, Target); 20] = [
+pub const TARGETS: [(&str, Target); 21] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),
     ("requests", messages::requests),
     ("results", messages::results),
     ("commands", messages::commands),
+    ("pieces", moves::pieces),
     ("meta", files::meta),
     ("log", files::log),
     ("snapshot-file", files::snapshot_file),

@@ -43,10 +43,24 @@ pub fn shard_map(input: &[u8]) -> bool {
     true
 }
 
-/// The slots of a cluster, as they are in its snapshots.
+/// The slots of a cluster, as they are in its snapshots. They must still be valid after its moves
+/// have ended.
 pub fn ownership(input: &[u8]) -> bool {
-    let Ok(ownership) = Ownership::from_json(input) else { return false };
-    assert_eq!(Ownership::from_json(ownership.to_json().as_bytes()), Ok(ownership));
+    let Ok(mut ownership) = Ownership::from_json(input) else { return false };
+    let check = |ownership: &Ownership| {
+        assert_eq!(Ownership::from_json(ownership.to_json().as_bytes()).as_ref(), Ok(ownership));
+    };
+    check(&ownership);
+    for id in Vec::from_iter(ownership.open_exports().map(|(id, _)| id)) {
+        ownership.release(&id, 1);
+    }
+    if let Some(id) = ownership.import().map(|import| import.id.clone()) {
+        ownership.activate(&id);
+    }
+    if let Some((id, slots)) = ownership.next_import(2) {
+        assert!(ownership.begin_import(id, slots), "the import that was chosen is refused");
+    }
+    check(&ownership);
     true
 }
 

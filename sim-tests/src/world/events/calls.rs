@@ -10,6 +10,7 @@ use raft_core::types::{Index, NodeId, ProposalId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
 use crate::observers::marks::{Mark, Marks};
+use crate::observers::trace::TraceEvent;
 use crate::plan::Machine;
 use crate::world::World;
 use crate::world::call::{ActiveCall, CallId, CallStage, Caller};
@@ -40,14 +41,16 @@ impl<A: App> World<A> {
         let call = A::Call::new(request, deadline, hops, follows_redirects);
         let stage = CallStage::InReplica;
         let at = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
-        self.calls.insert(id, ActiveCall { machine, call, caller, deadline, stage, at });
+        let applied_before = self.applied(machine);
+        let active = ActiveCall { machine, call, caller, deadline, stage, at, applied_before };
+        self.calls.insert(id, active);
         self.step_call(id, CallInput::Begin, None);
     }
 
     /// Gives a call the result of its last step, and carries out the next step. If another node has
     /// answered the forwarded request, `at` is the log index that came with the answer.
     pub(super) fn step_call(&mut self, id: CallId, input: CallInput<A>, at: Option<LogIndex>) {
-        let Some(active) = self.calls.get_mut(&id) else { return };
+        let Some(active) = self.calls.get_mut(&id) else { return self.task_step_ended(id, input) };
         let machine = active.machine;
         let host = &mut self.hosts[machine];
         let (local, me) = (host.clock.read(self.now), host.id);
@@ -55,12 +58,15 @@ impl<A: App> World<A> {
         if let Some(at) = at {
             active.at = at;
         }
+        // An earlier attempt may have left the index of another cluster in `at`.
+        let in_own_log = |index| LogIndex { cluster: self.plan.cluster_of(machine), index };
         match &input {
-            CallInput::Proposed(Outcome::Applied { at, .. }) => active.at.index = at.index,
+            CallInput::Proposed(Outcome::Applied { at, .. }) => active.at = in_own_log(at.index),
             input => mark_input(&mut self.marks, input),
         }
         let view = running.view(me);
         let is_after_barrier = matches!(input, CallInput::Barrier(_));
+        let was_held = active.call.was_held();
         match active.call.step(local, &view, running.replica.state().inner(), input) {
             CallStep::Propose(command) => {
                 active.stage = CallStage::InReplica;
@@ -85,7 +91,7 @@ impl<A: App> World<A> {
                 if is_after_barrier && view.leader != Some(me) {
                     self.marks.hit(Mark::FollowerRead);
                 }
-                active.at.index = running.replica.applied();
+                active.at = in_own_log(running.replica.applied());
                 match active.call.read(local, running.replica.state().inner()) {
                     Some(answer) => self.end_call(id, answer),
                     None => self.step_call(id, CallInput::WrongCluster, None),
@@ -106,6 +112,11 @@ impl<A: App> World<A> {
                 let until = host.clock.world_time(until).max(self.now);
                 active.stage = CallStage::WaitingForLeader(until);
                 self.queue.push(until, Event::CallTimeout(id));
+                if !was_held && active.call.was_held() {
+                    let (request, since) = (&active.call.request().clone(), active.applied_before);
+                    self.marks.hit(Mark::RequestHeld);
+                    self.emit(TraceEvent::Held { machine, request, since });
+                }
             }
             CallStep::End(answer) => self.end_call(id, answer),
         }
@@ -144,6 +155,7 @@ impl<A: App> World<A> {
                 }
             }
             Caller::Operator(cluster) => self.operator_answered(cluster, &answer),
+            Caller::Task(step) => self.task_step_ended(step, CallInput::Forwarded(answer)),
         }
     }
 
@@ -168,7 +180,7 @@ impl<A: App> World<A> {
     /// Handles a broken connection after `origin` forwarded a request to `target`. If packets from
     /// `target` still reach `origin`, `origin` notices the break. Otherwise it waits until the
     /// deadline.
-    fn forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
+    pub(super) fn forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
         if self.network.is_open(target, origin) {
             let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(200));
             let response = Response::ConnectionBroken;
@@ -202,7 +214,7 @@ impl<A: App> World<A> {
 
     pub(super) fn forward_answered(&mut self, call: CallId, response: Response<A>) {
         let is_forwarded = |active: &ActiveCall<A>| matches!(active.stage, CallStage::Forwarded(_));
-        if !self.calls.get(&call).is_some_and(is_forwarded) {
+        if !self.calls.get(&call).is_some_and(is_forwarded) && !self.tasks.contains_key(&call) {
             return;
         }
         match response {
@@ -231,7 +243,7 @@ impl<A: App> World<A> {
                 }
                 Caller::Node(origin, call) => self.forward_lost(origin, call, machine),
                 // The operator asks again.
-                Caller::Operator(_) => {}
+                Caller::Operator(_) | Caller::Task(_) => {}
             }
         }
     }

@@ -80,7 +80,8 @@ impl<A: App> World<A> {
     /// running without a restart from time `since` on.
     fn is_calm(&self, members: MachineSet, since: Time) -> bool {
         let mut faults = self.plan.faults.iter().zip(&self.active_faults);
-        let is_waiting = |fault: &Fault| matches!(fault, Fault::Triggered { .. });
+        let is_waiting =
+            |fault: &Fault| matches!(fault, Fault::Triggered { .. } | Fault::DuringMove { .. });
         let has_fault = faults.any(|(fault, on)| on.is_some() && !is_waiting(&fault.what));
         // A disk call that began during a slow-disk fault stays slow after the fault has ended. A
         // disk that is busy beyond this time still has such a call.
@@ -107,7 +108,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn applied(&self, machine: Machine) -> Index {
+    pub(super) fn applied(&self, machine: Machine) -> Index {
         self.hosts[machine].running().map_or(Index::ZERO, |running| running.replica.applied())
     }
 

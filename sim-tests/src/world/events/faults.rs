@@ -62,7 +62,8 @@ impl<A: App> World<A> {
         let fault = self.plan.faults[number].what;
         let target = fault.target();
         let on = target.and_then(|target| self.resolve_target(target));
-        self.counts.faults += 1;
+        // A change of the shard map does not end a period without faults.
+        self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
         self.emit(TraceEvent::Fault { number, fault: &fault, on });
         if target.is_some() && on.is_none() {
             return;
@@ -171,8 +172,13 @@ impl<A: App> World<A> {
                 self.send_admin_request(machine, |id| Input::SnapshotNow { id });
                 self.send_admin_request(machine, |id| Input::SnapshotNow { id });
             }
-            Fault::Triggered { .. } if begins => self.triggers.push(number),
-            Fault::Triggered { .. } => self.triggers.retain(|waiting| *waiting != number),
+            Fault::ShardMap { change } => self.start_operator_task(change),
+            Fault::Triggered { .. } | Fault::DuringMove { .. } if begins => {
+                self.triggers.push(number)
+            }
+            Fault::Triggered { .. } | Fault::DuringMove { .. } => {
+                self.triggers.retain(|waiting| *waiting != number)
+            }
             Fault::WrongFile { file, origin, .. } if begins => {
                 return self.replace_file(machine, WrongFile { fault: number, kind: file, origin });
             }
@@ -208,7 +214,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn pause(&mut self, machine: Machine, lasts: Duration) {
+    pub(super) fn pause(&mut self, machine: Machine, lasts: Duration) {
         let until = self.now + lasts;
         let host = &mut self.hosts[machine];
         let was_paused = self.now < host.paused_until;

@@ -5,6 +5,8 @@
 //! 2. The other nodes are started again, and damaged disks are replaced by empty ones. Every change
 //!    of the membership has to end, every member has to catch up, and removed nodes must not
 //!    disrupt the cluster.
+//!
+//! If there are several clusters, all moves of keys between them then have to end (`sharding.rs`).
 
 use std::time::Duration;
 
@@ -306,10 +308,19 @@ impl<A: App> World<A> {
             let cluster = self.progress[usize::from(recovery.cluster.0)];
             let can_serve = self.plan.clusters == 1 || cluster.knows_its_keys;
             if can_serve && !has_served && !recovery.is_probing && client.is_idle() {
-                recovery.is_probing = true;
-                let kind = recovery.liveness.next_probe();
-                let machines = self.serving_machines(recovery);
-                due.push((recovery.cluster, recovery.client(), machines, kind));
+                match self.key_to_probe(recovery.cluster) {
+                    Some(key) => {
+                        recovery.is_probing = true;
+                        let kind = recovery.liveness.next_probe();
+                        let machines = self.serving_machines(recovery);
+                        due.push((recovery.cluster, recovery.client(), machines, (kind, key)));
+                    }
+                    // A cluster without keys has nothing to serve.
+                    None if status.has_leader && status.converged => {
+                        recovery.liveness.note_answer();
+                    }
+                    None => {}
+                }
             }
             true
         });
@@ -318,19 +329,36 @@ impl<A: App> World<A> {
         }
         recoveries.extend(live.into_iter().map(|cluster| self.begin_second_check(cluster)));
         if recoveries.is_empty() {
+            if 1 < self.plan.clusters && self.plan.recoverable {
+                self.await_last_moves();
+            }
             return;
         }
         self.phase = Phase::Recovery(recoveries);
-        for (cluster, client, quorum, kind) in due {
-            self.probe(cluster, client, quorum, kind);
+        for (cluster, client, quorum, request) in due {
+            self.probe(cluster, client, quorum, request);
         }
         let again = self.plan.settings.heartbeat.max(Duration::from_millis(20));
         self.schedule(again, Event::CheckLiveness);
     }
 
+    /// The number of a key that the cluster serves, if there is one.
+    fn key_to_probe(&self, cluster: Cluster) -> Option<u16> {
+        match self.plan.clusters {
+            1 => Some(0),
+            _ => A::served_key(self.newest_state(cluster)?),
+        }
+    }
+
     /// Sends a request to check whether the cluster serves. A write goes to any node; a read goes
     /// to a node other than the leader, if possible.
-    fn probe(&mut self, cluster: Cluster, client: u8, quorum: MachineSet, kind: OpKind) {
+    fn probe(
+        &mut self,
+        cluster: Cluster,
+        client: u8,
+        quorum: MachineSet,
+        (kind, key): (OpKind, u16),
+    ) {
         let mut machines: Vec<Machine> = quorum.iter().collect();
         let leader = self.resolve_target(Target::LeaderOf(cluster));
         if kind == OpKind::Get && 1 < machines.len() {
@@ -338,7 +366,6 @@ impl<A: App> World<A> {
         }
         let via = Some(*self.rng.pick(&machines));
         let timeout = self.plan.settings.election_timeout_min * 10 + self.plan.disk.sync_max * 6;
-        let key = if self.plan.clusters == 1 { 0 } else { A::key_of(&self.plan, cluster) };
         self.op_due(ClientOp { client, via, kind, key, size: 8, timeout });
     }
 

@@ -236,7 +236,7 @@ impl<A: App> World<A> {
         let is_replaced = match &self.phase {
             Phase::Faults => self.hosts[machine].rng.coin(),
             Phase::Recovery(recoveries) => recoveries.iter().any(|it| it.heals(machine)),
-            Phase::Done => false,
+            Phase::LastMoves(_) | Phase::Done => false,
         };
         if self.plan.recoverable && is_replaced {
             let after = self.hosts[machine].rng.span(Duration::ZERO, REPLACED_WITHIN);

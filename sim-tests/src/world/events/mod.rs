@@ -8,6 +8,7 @@
 //! membership                                       changes of the membership, new disks
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           what leaders propose without a request
+//! tasks                                            how leaders and operators move keys
 //! faults, triggers                                 the faults of the plan
 //! checks_between_faults                            a cluster recovers whenever no fault is active
 //! final_checks                                     the end of the faults, and the checks after it
@@ -26,6 +27,7 @@ mod sharding;
 mod start;
 mod stop;
 mod storage;
+mod tasks;
 mod triggers;
 mod upkeep;
 

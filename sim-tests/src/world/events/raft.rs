@@ -359,6 +359,7 @@ impl<A: App> World<A> {
         for event in events.drain(..) {
             match event {
                 StateEvent::Applied { at, command, replies_digest, state_digest } => {
+                    self.have_applied.insert(machine);
                     let command = &command;
                     let applied =
                         MachineEvent::Applied { at, command, replies_digest, state_digest };

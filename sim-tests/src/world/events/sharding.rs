@@ -1,17 +1,23 @@
 //! Several clusters that share the keys: an operator gives each cluster the shard map, and requests
-//! are sent to the cluster that owns their key.
+//! are sent to the cluster that owns their key. After the faults, all moves of keys have to end.
 
 use std::time::Duration;
 
 use crate::app::{AnswerKind, App};
-use crate::plan::{Cluster, Machine};
-use crate::world::World;
+use crate::observers::marks::Mark;
+use crate::plan::{Cluster, Machine, MapChange};
+use crate::rules::Rule;
 use crate::world::call::Caller;
 use crate::world::queue::Event;
+use crate::world::{Phase, World};
 
 /// How long the operator waits for an answer, and how often the operator asks again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_EVERY: Duration = Duration::from_millis(500);
+
+/// How long the last moves may take, as a multiple of an election timeout and a sync. That is about
+/// the time of one step on the slowest links, and the smallest moves and pieces take hundreds.
+const MOVES_END_WITHIN: u32 = 1000;
 
 impl<A: App> World<A> {
     /// Whether every cluster knows which keys it owns. Client operations are skipped until then,
@@ -48,6 +54,46 @@ impl<A: App> World<A> {
     pub(super) fn operator_answered(&mut self, cluster: Cluster, answer: &A::Answer) {
         if A::classify(answer) == AnswerKind::Answered {
             self.progress[usize::from(cluster.0)].knows_its_keys = true;
+        }
+    }
+
+    /// The newest state that a running node of the cluster has.
+    pub(super) fn newest_state(&self, cluster: Cluster) -> Option<&A::State> {
+        let nodes = self.plan.machines_of(cluster).filter_map(|it| self.hosts[it].running());
+        let restored = nodes.filter(|node| !node.replica.is_restoring());
+        let newest = restored.max_by_key(|node| node.replica.applied())?;
+        Some(newest.replica.state().inner())
+    }
+
+    /// Begins the last check of a run in which all clusters have recovered.
+    pub(super) fn await_last_moves(&mut self) {
+        let step = self.plan.settings.election_timeout_min + self.plan.disk.sync_max;
+        self.phase = Phase::LastMoves(self.now + step * MOVES_END_WITHIN);
+        self.check_moves();
+    }
+
+    /// Ends the run as soon as no keys are left to move (rule I18).
+    pub(in crate::world) fn check_moves(&mut self) {
+        let Phase::LastMoves(deadline) = self.phase else { return };
+        let has_operator = self.tasks.values().any(|task| task.leader.is_none());
+        let states: Option<Vec<&A::State>> =
+            self.plan.clusters().map(|cluster| self.newest_state(cluster)).collect();
+        let states = states.ok_or_else(|| "a cluster has no running node".to_owned());
+        match states.and_then(|states| A::check_moves_ended(&states)) {
+            Ok(()) => {
+                self.marks.hit(Mark::MovesEnded);
+                self.phase = Phase::Done;
+            }
+            Err(what) if deadline <= self.now => {
+                self.break_rule(Rule::I18, format!("long after the faults, {what}"));
+            }
+            Err(_) => {
+                // The plan may have left the moves paused, or very slow.
+                if !has_operator {
+                    self.start_operator_task(MapChange::Limit(0));
+                }
+                self.schedule(ASK_EVERY, Event::CheckMoves);
+            }
         }
     }
 

@@ -7,22 +7,33 @@ use raft_core::replica::Input;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
+use crate::observers::marks::Mark;
 use crate::observers::trace::TraceEvent;
-use crate::plan::{Fault, FileKind, Moment, TriggeredFault};
+use crate::plan::{
+    Fault, FileKind, Machine, MachineSet, Moment, MoveRole, MoveStep, Target, TriggeredFault,
+};
 use crate::world::World;
 use crate::world::host::{Host, Process, ReadJob, RunningNode};
 
 impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
     pub(in crate::world) fn fire_triggers(&mut self) {
+        let have_applied = std::mem::take(&mut self.have_applied);
         for number in self.triggers.clone() {
             let fault = self.plan.faults[number].what;
-            let Fault::Triggered { target, moment, effect, .. } = fault else { continue };
-            let Some(machine) =
-                self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment))
-            else {
-                continue;
+            let (victim, effect) = match fault {
+                Fault::Triggered { target, moment, effect, .. } => {
+                    (self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment)), effect)
+                }
+                Fault::DuringMove { step, role, effect, .. } => {
+                    (self.leader_in_move(have_applied, step, role), effect)
+                }
+                _ => continue,
             };
+            let Some(machine) = victim else { continue };
+            if matches!(fault, Fault::DuringMove { .. }) {
+                self.marks.hit(Mark::FaultDuringMove);
+            }
             self.triggers.retain(|waiting| *waiting != number);
             self.emit(TraceEvent::Fault { number, fault: &fault, on: Some(machine) });
             match effect {
@@ -33,8 +44,23 @@ impl<A: App> World<A> {
                     self.crash_and_restart(machine, down, after_disk_ops, loss);
                 }
                 TriggeredFault::Rot(rot) => self.rot(machine, rot, FileKind::Snapshot),
+                TriggeredFault::Pause(lasts) => {
+                    // This ends a period without faults, even if no check notices the pause.
+                    self.counts.faults += 1;
+                    self.pause(machine, lasts);
+                }
             }
         }
+    }
+
+    /// If one of these machines leads, and its state shows a move at this step: the leader of the
+    /// cluster that has this role in the move.
+    fn leader_in_move(&self, among: MachineSet, step: MoveStep, role: MoveRole) -> Option<Machine> {
+        let mut leaders = among.iter().filter(|machine| self.leadership(*machine).is_some());
+        leaders.find_map(|machine| {
+            let state = self.hosts[machine].running()?.replica.state().inner();
+            self.resolve_target(Target::LeaderOf(A::cluster_in_move(state, step, role)?))
+        })
     }
 }
 

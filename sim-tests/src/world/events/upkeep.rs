@@ -1,5 +1,5 @@
 //! Lets each leader propose maintenance commands that no client requested, such as ending expired
-//! leases.
+//! leases, and starts the tasks of new leaders.
 
 use std::time::Duration;
 
@@ -17,6 +17,9 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 impl<A: App> World<A> {
     pub(in crate::world) fn upkeep(&mut self) {
         for machine in self.plan.machines() {
+            if 1 < self.plan.clusters {
+                self.start_leader_tasks(machine);
+            }
             let host = &mut self.hosts[machine];
             let local = host.clock.read(self.now);
             if self.now < host.paused_until {

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use carp::Ownership;
+use carp::moves::ExportState;
 use carp::ownership::MapRefused;
 use carp::shard_map::Epoch;
 use carp::slots::hashed_part;
@@ -204,9 +205,11 @@ pub enum Reply {
     },
     /// The shard map was rejected; the previous one stays in use.
     MapRefused(Box<MapRefused>),
-    /// This cluster now serves the slots that their previous owners have released.
-    HandoffsCompleted {
-        /// Whether this cluster serves more slots than before.
+    /// How far a move has got after a step at its source; `None` if the source does not know it.
+    Export(Option<ExportState>),
+    /// Whether a step at the destination of a move took effect, or any keys were left to drop.
+    Import {
+        /// False if the step was repeated or came too late.
         changed: bool,
     },
 }
@@ -364,7 +367,7 @@ impl Command {
     /// Whether the transaction mixes slots that several clusters may own. No cluster can execute
     /// such a transaction in one step.
     pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
-        1 < ownership.shard_map().members().len() && self.mixes_slots()
+        ownership.is_shared() && self.mixes_slots()
     }
 
     /// Whether the transaction combines a range that can span several slots of the shard map with
@@ -499,6 +502,7 @@ fn parts_of(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operat
         | Request::Lease { .. }
         | Request::List { .. }
         | Request::SetMap { .. }
+        | Request::Shard(_)
         | Request::Compact { .. } => return None,
     };
     let compares = compares_of(key, condition);
@@ -508,6 +512,9 @@ fn parts_of(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operat
 
 /// Converts the condition of a request to compares.
 fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
+    if condition.if_match.is_none() && condition.if_none_match.is_none() {
+        return Vec::new();
+    }
     let if_match = condition.if_match.as_ref().map(|wanted| match wanted {
         RevisionMatch::Any => Test::EXISTS,
         RevisionMatch::Revisions(revisions) => Test::RevisionAmong(revisions.clone()),

@@ -27,7 +27,7 @@ use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
-use kv_service::watch::Watch;
+use kv_service::watch::{Interruption, Watch};
 
 /// The size limit for a response with several revisions, or a fragment with several events. Most
 /// clients refuse messages of more than 4 MiB.
@@ -144,7 +144,11 @@ impl Watcher {
         }
         let events = match self.read(&call.context, &call.context.serving()?.store, last).await {
             Ok(events) => events,
-            Err(Compacted { oldest }) => {
+            Err(Interruption::Moved) => {
+                let cancel_reason = "the keys have moved to another cluster".into();
+                return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
+            }
+            Err(Interruption::Compacted(Compacted { oldest })) => {
                 let compact_revision = oldest as i64;
                 return Ok(Position::Ended(WatchResponse {
                     compact_revision,
@@ -188,7 +192,7 @@ impl Watcher {
         context: &Context,
         store: &SharedStore,
         last: u64,
-    ) -> Result<Vec<Event>, Compacted> {
+    ) -> Result<Vec<Event>, Interruption> {
         let mut events = self.open.read(&mut self.watch, store)?;
         let (revision, wanted) = (self.watch.next().revision, self.wanted);
         if events.first().is_some_and(|first| first.id.revision == revision) {

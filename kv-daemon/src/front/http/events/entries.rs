@@ -55,7 +55,7 @@ fn visible_command(
             return limited.is_none_or(may_read).then(|| kind_and_key(&command));
         }
         Some(Ok(LogCommand::Lease(_))) => "lease",
-        Some(Ok(LogCommand::Sharding(_))) => "sharding",
+        Some(Ok(LogCommand::SetMap(_) | LogCommand::Move(_))) => "sharding",
         Some(_) => "upkeep",
         None => "large",
     };

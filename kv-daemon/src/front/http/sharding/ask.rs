@@ -5,15 +5,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use carp::MapRefused;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param};
+use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
-use crate::sharding::remote::{add_checksum, remove_checksum};
+use crate::sharding::remote::{RAFT_CLUSTER, add_checksum, remove_checksum};
 use kv_client::headers::TIME_LEFT;
 use kv_service::codec::{decode_request, encode_result};
-use kv_service::request::Request;
+use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
+use kv_service::sharding::ShardRequest;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
 /// The size limit for a request, not counting its largest value: a full transaction plus 1 MiB.
@@ -36,16 +39,39 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let request = remove_checksum(body.bytes.clone());
     let request = request.ok_or_else(|| wrong("its checksum is wrong".to_owned()))?;
     let request = decode_request(&request).map_err(|fault| wrong(fault.0))?;
-    if matches!(request, Request::SetMap { .. }) {
-        return Err(wrong("shard maps are set with PUT /carp".to_owned()));
-    }
-    let (node, deadline) = (Arc::clone(&context.api.shared.node), Instant::now() + time_left);
+    let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let answer = async move {
-        let result = node.ask(request, deadline, origin).await;
+        let result = serve(&shared, request, deadline, origin).await;
         add_checksum(&encode_result(&result))
     };
     // Run in the background: the answer may be a long list, and the current thread also serves
     // other nodes.
     let answer = context.api.shared.in_background(answer).await;
-    Ok(reply::with_type(StatusCode::OK, &reply::BYTES, answer))
+    let mut response = reply::with_type(StatusCode::OK, &reply::BYTES, answer);
+    if let Some(cluster) = context.node.cluster() {
+        response.headers_mut().insert(&RAFT_CLUSTER, cluster.0.into());
+    }
+    Ok(response)
+}
+
+async fn serve(
+    shared: &Shared,
+    request: Request,
+    deadline: Instant,
+    origin: RequestOrigin,
+) -> Result<Answer, Failure> {
+    match (request, shared.node.cluster_name()) {
+        (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
+            let why = MapRefused::OtherName { ours, theirs }.to_string();
+            Err(Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) })
+        }
+        // Reading a piece may visit all keys, and this thread also serves forwarded requests.
+        (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
+            let store = shared.view(deadline, ReadLevel::Linearizable).await?;
+            let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;
+            let answer = answer.unwrap_or(Err(Reason::ShuttingDown));
+            answer.map(Answer::Shard).map_err(Failure::without_outcome)
+        }
+        (request, _) => shared.node.ask(request, deadline, origin).await,
+    }
 }

@@ -1,35 +1,30 @@
 //! Handlers that replace the shard map, plan a change of it, and compare the maps of all clusters.
-//! `PUT /carp` answers once the new map is in force in this cluster.
-
-use std::time::Duration;
 
 use carp::json::JSON_BYTES_MAX;
 use carp::plan::compare_members;
 use carp::shard_map::Member;
-use carp::{Change, MemberId, ShardMap, ShardMapError};
-use futures_util::future::join_all;
+use carp::{Change, Epoch, MemberId, ShardMap, ShardMapError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use warp::http::{HeaderValue, StatusCode};
 
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, internal, parse_json};
+use crate::front::http::sharding::moves::make_change;
 use crate::front::http::sharding::require_ownership;
 use crate::front::http::sharding::show::digest;
 use crate::node::RequestOrigin;
-use crate::sharding::acceptance;
-use crate::sharding::remote::ClusterReport;
+use crate::sharding::change::{MapChange, first_map};
+use crate::sharding::{acceptance, clusters};
 use kv_client::headers::CLUSTER;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::Store;
 
-const CHANGE_BYTES_MAX: u64 = 64 << 10;
-/// How long another cluster may take to return its map.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
 
-/// `PUT /carp`: replaces the shard map. Returns 200 once the new map is in force in this cluster;
-/// the other clusters fetch it later. Fails if another cluster would refuse the map. `?dry_run`
-/// only checks whether this cluster would accept the map.
+/// `PUT /carp`: gives this cluster its first shard map, unless another cluster would refuse that
+/// map. If there is a map already, the body sets its members and the targets of the slots, which
+/// then move. `?dry_run` only checks whether this cluster would accept the map.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_more_params_or_conditions()?;
@@ -48,22 +43,28 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         map_refused("This cluster has no name yet: start its nodes with --cluster-name.".to_owned())
     })?;
     // Assigning slots to many members is slow, so it is not done on this thread.
-    let ownership = current.clone();
+    let (ownership, json) = (current.clone(), text.clone());
     let map = tokio::task::spawn_blocking(move || match ownership {
-        Some(ownership) => ownership.shard_map().update_from_json(&text),
-        None => ShardMap::create_from_json(&text),
+        Some(ownership) => ownership.shard_map().update_from_json(&json),
+        None => ShardMap::create_from_json(&json),
     });
     let map = map.await.map_err(|_| internal())?.map_err(map_problem)?;
+    if current.is_none() && map.member(&cluster).is_none() {
+        let why = format!("This cluster, {cluster}, is not a member of the shard map.");
+        return Err(map_refused(why));
+    }
     if is_dry_run {
         return dry_run(serving.store.view(), cluster, map, context.pretty).await;
     }
-    let current = current.as_ref().map(|ownership| ownership.shard_map());
-    let accepted = acceptance::check(&context.node.sharding.remote, &cluster, current, &map).await;
-    accepted.map_err(map_refused)?;
+    if current.is_some() {
+        return make_change(context, MapChange::Replace(text)).await;
+    }
+    acceptance::check(&context.node.sharding.remote, &cluster, &map).await.map_err(map_refused)?;
+    let slots_left = map.slots_left();
     let request = Request::SetMap { cluster, text: map.to_json().into() };
     match context.node.ask(request, context.deadline, RequestOrigin::default()).await {
         Ok(Answer::MapSet { epoch, changed }) => {
-            let body = json!({ "epoch": epoch, "changed": changed });
+            let body = json!({ "epoch": epoch, "changed": changed, "slots_left": slots_left });
             Ok(reply::json(StatusCode::OK, &body, context.pretty))
         }
         Ok(_) => Err(internal()),
@@ -102,17 +103,18 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let text = context.body(CHANGE_BYTES_MAX).await?.bytes;
     let example = r#"{"add":{"id":"c","urls":["http://127.0.0.1:8003"]}} or {"drain":"c"}"#;
     let change: ChangeText = parse_json(&text, example)?;
-    let ownership = require_ownership(&context)?;
+    let before = match context.serving()?.store.ownership() {
+        Some(ownership) => ownership.shard_map().clone(),
+        None => first_map(context.node, context.serving()?)?,
+    };
     let planned = tokio::task::spawn_blocking(move || {
-        let plan = ownership.shard_map().plan(change.into_change())?;
-        let mut after = ownership.shard_map().clone();
-        after.apply_plan(&plan).map(|()| (ownership, plan, after))
+        let (plan, mut after) = (before.plan(change.into_change())?, before.clone());
+        after.start_plan(&plan).map(|()| (before, plan, after))
     });
-    let (ownership, plan, after) = planned.await.map_err(|_| internal())?.map_err(|error| {
+    let (before, plan, after) = planned.await.map_err(|_| internal())?.map_err(|error| {
         let title = "this change cannot be made";
         Problem::new(StatusCode::CONFLICT, "plan", title, reply::sentence(&error.to_string()))
     })?;
-    let before = ownership.shard_map();
     let moves: Vec<Value> = plan
         .moves()
         .iter()
@@ -122,7 +124,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let body = json!({
         "epoch": before.epoch(), "epoch_after": after.epoch(), "slots": before.slots().count(),
         "moved": plan.moved(), "moved_fraction": plan.moved_fraction(),
-        "members": compare_members(Some(before), &after), "moves": moves, "map": map,
+        "members": compare_members(Some(&before), &after), "moves": moves, "map": map,
     });
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
@@ -135,19 +137,14 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let ownership = require_ownership(&context)?;
     let ours = ownership.shard_map();
     let mut clusters = vec![json!({
-        "id": ownership.cluster(), "epoch": ours.epoch(),
-        "released": ownership.progress().released_up_to, "agrees": true, "digest": digest(ours),
+        "id": ownership.cluster(), "epoch": ours.epoch(), "agrees": true, "digest": digest(ours),
         "state": "same",
     })];
-    let others = ownership.others();
-    let remote = &context.node.sharding.remote;
-    let asks = others.iter().map(|other| remote.fetch_report(other, None, CLUSTER_TIMEOUT));
-    for (other, report) in others.iter().zip(join_all(asks).await) {
-        let fetched = report.and_then(|ClusterReport { progress, map }| {
-            Ok((map.ok_or("it sent no shard map")?, progress.released_up_to))
-        });
-        clusters.push(match fetched {
-            Ok((map, released)) => {
+    let reports = clusters::reports(context.node, ownership.others(), Epoch(0)).await;
+    for (other, report) in ownership.others().zip(reports) {
+        let invalid = || "it sent no valid shard map".to_owned();
+        clusters.push(match report.and_then(|report| report.shard_map().ok_or_else(invalid)) {
+            Ok(map) => {
                 let state = match map.epoch().cmp(&ours.epoch()) {
                     std::cmp::Ordering::Less => "older",
                     std::cmp::Ordering::Greater => "newer",
@@ -155,7 +152,7 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused>
                     std::cmp::Ordering::Equal => "conflict",
                 };
                 json!({
-                    "id": other.id, "epoch": map.epoch(), "released": released,
+                    "id": other.id, "epoch": map.epoch(),
                     "agrees": state == "same", "digest": digest(&map), "state": state,
                 })
             }
@@ -173,31 +170,37 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused>
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 enum ChangeText {
-    Add {
-        id: MemberId,
-        #[serde(default = "default_weight")]
-        weight: u32,
-        #[serde(default)]
-        urls: Vec<String>,
-    },
+    Add(NewMember),
     Drain(MemberId),
     Remove(MemberId),
-    Weight {
-        id: MemberId,
-        weight: u32,
-    },
+    Weight { id: MemberId, weight: u32 },
 }
 
 impl ChangeText {
     fn into_change(self) -> Change {
         match self {
-            ChangeText::Add { id, weight, urls } => {
-                Change::Add(Member { weight, ..Member::new(id, urls) })
-            }
+            ChangeText::Add(member) => member.into_change(),
             ChangeText::Drain(id) => Change::Drain(id),
             ChangeText::Remove(id) => Change::Remove(id),
             ChangeText::Weight { id, weight } => Change::Weight(id, weight),
         }
+    }
+}
+
+/// A cluster to add, as JSON.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewMember {
+    id: MemberId,
+    #[serde(default = "default_weight")]
+    weight: u32,
+    #[serde(default)]
+    urls: Vec<String>,
+}
+
+impl NewMember {
+    pub fn into_change(self) -> Change {
+        Change::Add(Member { weight: self.weight, ..Member::new(self.id, self.urls) })
     }
 }
 
@@ -212,6 +215,7 @@ fn map_problem(error: ShardMapError) -> Refused {
         ShardMapError::OlderEpoch { .. }
             | ShardMapError::ConflictingEpoch(_)
             | ShardMapError::InconsistentSlotEpoch(_)
+            | ShardMapError::OwnerMissing(_)
             | ShardMapError::DifferentMap { .. }
     );
     let text = reply::sentence(&error.to_string());

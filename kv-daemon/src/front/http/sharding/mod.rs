@@ -1,9 +1,11 @@
 //! Handlers of `/carp` and below, for the shard map: keys are hashed to slots, and the map assigns
 //! each slot to a cluster. [`show`] returns the map and statistics of its slots, [`change`]
-//! replaces the map and plans changes, [`ask`] answers requests of other clusters.
+//! replaces the map and plans changes, [`moves`] changes the members and controls the moves of
+//! slots, and [`ask`] answers requests of other clusters.
 
 pub mod ask;
 pub mod change;
+pub mod moves;
 pub mod show;
 
 use std::sync::Arc;
@@ -22,7 +24,7 @@ fn require_ownership(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Ref
             StatusCode::NOT_FOUND,
             "no-map",
             "this cluster has no shard map",
-            "It owns every key. To share keys with other clusters, see --cluster-name and PUT /carp.",
+            "It owns every key. To share the keys with another cluster, see kv carp add.",
         )
     })
 }

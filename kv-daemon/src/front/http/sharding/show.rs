@@ -16,7 +16,7 @@ use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param};
 use crate::front::http::sharding::require_ownership;
-use kv_client::headers::{CLUSTER, RELEASED};
+use kv_client::headers::CLUSTER;
 use kv_service::store::SlotLoad;
 
 /// How many members `/carp/route` lists: those with the highest scores for the slot.
@@ -169,12 +169,13 @@ pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let sharding = &context.node.sharding;
     let count =
         |number: &std::sync::atomic::AtomicU64| number.load(std::sync::atomic::Ordering::Relaxed);
-    let (map, applied) = (ownership.shard_map(), ownership.progress());
+    let map = ownership.shard_map();
+    let importing = ownership.count(SlotState::Importing) + ownership.count(SlotState::Ready);
     let body = json!({
         "cluster": ownership.cluster(), "map": map.name(),
-        "epoch": applied.epoch, "released": applied.released_up_to, "digest": digest(map),
+        "epoch": map.epoch(), "digest": digest(map),
         "slots": map.slots().count(), "slots_serving": ownership.slots_serving(),
-        "slots_importing": ownership.slots_importing(), "slots_with_keys": slots_with_keys,
+        "slots_importing": importing, "slots_with_keys": slots_with_keys,
         "keys": keys, "bytes": bytes,
         "forwarded": count(&sharding.forwarded), "misdirected": count(&sharding.misdirected),
         "members": members_json(map), "top": top,
@@ -190,13 +191,8 @@ pub fn digest(map: &ShardMap) -> String {
 /// Adds the headers that identify the map and the cluster that answers.
 fn add_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert(ETAG, condition::etag(ownership.shard_map().epoch().0));
-    for (name, text) in [
-        (&CLUSTER, ownership.cluster().to_string()),
-        (&RELEASED, ownership.progress().released_up_to.to_string()),
-    ] {
-        let value = HeaderValue::from_str(&text).expect("names and digits are visible ASCII");
-        headers.insert(name, value);
-    }
+    let cluster = HeaderValue::from_str(ownership.cluster().as_str());
+    headers.insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
 }
 
 /// The changes since an earlier map, or the whole map if this node no longer has the earlier one.
@@ -263,7 +259,7 @@ fn ranges_json(map: &ShardMap) -> Value {
 
 fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
     let map = ownership.shard_map();
-    let owner = map.owner(slot).expect("the slot exists in the map");
+    let (owner, slot_epoch) = ownership.owner(slot);
     let state = ownership.slot_state(slot);
     let rank: Vec<&str> = map.rank(slot, RANKED_MAX).iter().map(|one| one.id.as_str()).collect();
     let why = match rank.first() {
@@ -275,14 +271,10 @@ fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
             owner.id
         ),
     };
-    let served_by = match state {
-        SlotState::Serving => Some(ownership.cluster()),
-        SlotState::Elsewhere(owner) => Some(&owner.id),
-        SlotState::Importing(previous) => previous.map(|previous| &previous.id),
-    };
+    let target = map.target(slot).map(|target| &target.id).filter(|target| **target != owner.id);
     json!({
-        "slot": slot, "owner": owner.id, "slot_epoch": map.slot_epoch(slot),
-        "epoch": map.epoch(), "urls": owner.urls, "here": state.name(), "served_by": served_by,
+        "slot": slot, "owner": owner.id, "slot_epoch": slot_epoch,
+        "epoch": map.epoch(), "urls": owner.urls, "here": state.name(), "moves_to": target,
         "rank": rank, "why": why,
     })
 }

@@ -1,6 +1,8 @@
 //! A simple store, written independently of the real one. The white-box checker (`white_box.rs`)
 //! replays the log on this store and compares its answers with those that clients got.
 
+mod clusters;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -10,11 +12,13 @@ use kv_service::request::{
     OperationResult, Record, Request, TransactionResult,
 };
 use kv_service::store::command::{Command, Compare, Field, Keys, Operation, Relation, Test};
-use kv_service::store::ownership::ShardCommand;
+use kv_service::store::ownership::SetMap;
 use kv_service::store::{LIST_BYTES_MAX, LeaseCommand, LogCommand};
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
+use self::clusters::Slots;
+pub(super) use self::clusters::{Effect, References};
 use super::Inconsistency;
 use super::history::{self, LoggedCommand};
 
@@ -29,8 +33,8 @@ pub(super) struct Reference {
     last_lease_number: u64,
     /// The last lease id that the store chose for a client that did not ask for a specific id.
     last_lease_id: u64,
-    /// The saved answers to writes, by retry key (idempotency key).
-    answers: BTreeMap<Bytes, Answer>,
+    /// `None` until the cluster has a shard map.
+    slots: Option<Slots>,
     /// All changes of keys.
     events: Vec<Event>,
 }
@@ -41,21 +45,12 @@ pub(super) struct Reference {
 struct Lease {
     /// The id that clients use. 0 if the lease only implements the TTL of a single key.
     id: u64,
+    /// The key whose slot the lease moves with.
+    home: Bytes,
     ttl: Duration,
     keys: BTreeSet<Bytes>,
     /// A lower bound for when the lease's TTL last started.
     renewed: Time,
-}
-
-/// The result of applying a log entry.
-pub(super) enum Effect {
-    /// The command was carried out, with this answer. A put or delete is answered like a
-    /// transaction.
-    Now(Answer),
-    /// An earlier entry has carried out the same write, and had this answer.
-    Earlier(Answer),
-    /// The store refused the command, or the command did not come from a client.
-    None,
 }
 
 impl Default for Reference {
@@ -66,71 +61,65 @@ impl Default for Reference {
             leases: BTreeMap::new(),
             last_lease_number: 0,
             last_lease_id: 0,
-            answers: BTreeMap::new(),
+            slots: None,
             events: Vec::new(),
         }
     }
 }
 
 impl Reference {
-    pub fn into_events(self) -> Vec<Event> {
-        self.events
+    /// All changes of keys in this cluster.
+    pub fn events(&self) -> &[Event] {
+        &self.events
     }
 
-    /// Applies an entry. Fails if the entry ends a lease too early.
-    pub fn apply(
+    /// Applies an entry. Returns the answer if the entry comes from a client and is carried out.
+    /// Fails if the entry ends a lease too early.
+    fn apply(
         &mut self,
         entry: &LoggedCommand,
         command: &LogCommand,
-    ) -> Result<Effect, Inconsistency> {
+    ) -> Result<Option<Answer>, Inconsistency> {
         let now = entry.applied.time;
-        let answer = match command {
-            LogCommand::Once { retry_key, command, .. } => {
-                if let Some(answer) = self.answers.get(retry_key) {
-                    return Ok(Effect::Earlier(answer.clone()));
-                }
-                let effect = self.apply(entry, command)?;
-                if let Effect::Now(answer) = &effect {
-                    self.answers.insert(retry_key.clone(), answer.clone());
-                }
-                return Ok(effect);
-            }
+        Ok(match command {
+            _ if !self.accepts(command, true) => None,
             LogCommand::Transaction(command, _) if !self.has_leases_of(command) => None,
             LogCommand::Transaction(command, _) => Some(self.execute(command, now)),
-            LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, .. }) => {
-                self.grant(*id, *ttl_ms, now)
+            LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, key }) => {
+                self.grant(*id, key, *ttl_ms, now)
             }
             LogCommand::Lease(LeaseCommand::Revoke { id, .. }) => {
-                self.number_of(*id).map(|number| {
+                self.number_of(*id).filter(|number| !self.is_lease_frozen(*number)).map(|number| {
                     let deleted = self.end_leases(&[number]);
                     Answer::LeaseRevoked { deleted, revision: self.revision }
                 })
             }
             LogCommand::Lease(LeaseCommand::End { term, numbers }) => {
-                if *term == entry.term {
-                    self.check_ends(numbers, entry)?;
-                    self.end_leases(numbers);
-                }
+                let mut numbers = numbers.clone();
+                numbers.retain(|number| *term == entry.term && !self.is_lease_frozen(*number));
+                self.check_ends(&numbers, entry)?;
+                self.end_leases(&numbers);
                 None
             }
-            LogCommand::Sharding(ShardCommand::SetMap { cluster, .. }) => {
+            LogCommand::SetMap(SetMap { cluster, .. }) => {
                 // As in the real store, each cluster's lease ids start from a hash of its name.
                 let digest = XxHash64::oneshot(0, cluster.as_str().as_bytes());
                 self.last_lease_id = self.last_lease_id.max((digest >> 44) << 32);
                 None
             }
+            LogCommand::Once { .. } => unreachable!("`References` passes on the inner command"),
             LogCommand::Compact(_)
             | LogCommand::Forget(_)
             | LogCommand::Checkpoint
-            | LogCommand::Sharding(_) => None,
-        };
-        Ok(answer.map_or(Effect::None, Effect::Now))
+            | LogCommand::Move(_) => None,
+        })
     }
 
     /// Checks rule I15: a lease expires only after a whole TTL without a renewal. 90 % of the TTL
     /// is accepted, because simulated clocks may run 10 % fast.
     fn check_ends(&self, numbers: &[u64], entry: &LoggedCommand) -> Result<(), Inconsistency> {
-        for Lease { id, ttl, keys, renewed } in numbers.iter().filter_map(|it| self.leases.get(it))
+        for Lease { id, ttl, keys, renewed, .. } in
+            numbers.iter().filter_map(|it| self.leases.get(it))
         {
             let (at, time) = (entry.at, entry.applied.time);
             if time < *renewed + *ttl * 9 / 10 {
@@ -144,11 +133,11 @@ impl Reference {
         Ok(())
     }
 
-    /// Whether every lease that the transaction would attach a key to exists.
+    /// Whether every lease that the transaction would attach a key to exists, and is not frozen.
     fn has_leases_of(&self, command: &Command) -> bool {
         command.then.iter().chain(&command.otherwise).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
-                self.number_of(*id).is_some()
+                self.number_of(*id).is_some_and(|number| !self.is_lease_frozen(number))
             }
             _ => true,
         })
@@ -161,8 +150,9 @@ impl Reference {
 
     /// Grants a lease with the id `wanted`, or with a new id if `wanted` is 0. Returns `None` if
     /// `wanted` is in use.
-    fn grant(&mut self, wanted: u64, ttl_ms: u64, now: Time) -> Option<Answer> {
-        if self.number_of(wanted).is_some() {
+    fn grant(&mut self, wanted: u64, home: &Bytes, ttl_ms: u64, now: Time) -> Option<Answer> {
+        let is_arriving = self.slots.iter().any(|slots| slots.arriving_leases.contains(&wanted));
+        if self.number_of(wanted).is_some() || is_arriving {
             return None;
         }
         let mut id = wanted;
@@ -173,15 +163,15 @@ impl Reference {
             }
             self.last_lease_id = id;
         }
-        self.add_lease(id, ttl_ms, now);
+        self.add_lease(id, home, ttl_ms, now);
         Some(Answer::LeaseGranted { id, ttl_ms })
     }
 
     /// Adds a lease and returns its internal number.
-    fn add_lease(&mut self, id: u64, ttl_ms: u64, now: Time) -> u64 {
+    fn add_lease(&mut self, id: u64, home: &Bytes, ttl_ms: u64, now: Time) -> u64 {
         self.last_lease_number += 1;
         let ttl = Duration::from_millis(ttl_ms);
-        let lease = Lease { id, ttl, keys: BTreeSet::new(), renewed: now };
+        let lease = Lease { id, home: home.clone(), ttl, keys: BTreeSet::new(), renewed: now };
         self.leases.insert(self.last_lease_number, lease);
         self.last_lease_number
     }
@@ -268,7 +258,7 @@ impl Reference {
         self.detach(key);
         let number = match expiry {
             Expiry::Never => return,
-            Expiry::After { ttl_ms } => Some(self.add_lease(0, ttl_ms, now)),
+            Expiry::After { ttl_ms } => Some(self.add_lease(0, key, ttl_ms, now)),
             Expiry::WithLease { id } => self.number_of(id),
         };
         let lease = number.and_then(|number| self.leases.get_mut(&number));
@@ -335,16 +325,25 @@ impl Reference {
         }
     }
 
-    /// The correct answer to a read of this state. `given` is the answer that the client got. A
-    /// lease's remaining TTL is copied from `given`, because only the leader knows that value.
-    pub fn read(&mut self, read: &history::Operation, given: &Answer) -> Answer {
-        match &read.request {
+    /// The correct answer to a read of this state; `None` if the cluster does not serve its keys.
+    /// `given` is the answer that the client got. A lease's remaining TTL is copied from `given`,
+    /// because only the leader knows that value.
+    pub fn read(&mut self, read: &history::Operation, given: &Answer) -> Option<Answer> {
+        if read.request.key().is_some_and(|key| !self.serves(key)) {
+            return None;
+        }
+        Some(match &read.request {
             Request::Get { key, .. } => {
                 Answer::Got { record: self.records.get(key).cloned(), revision: self.revision }
             }
-            Request::List { query, .. } => Answer::Listed(self.list(query)),
+            Request::List { query, .. } => {
+                Answer::Listed(Listed { slots_digest: self.slots_digest(), ..self.list(query) })
+            }
             Request::Transaction { command, .. } => {
                 let command = Command::decode(command).expect("an answered command is valid");
+                if !self.accepts(&LogCommand::Transaction(command.clone(), 0), false) {
+                    return None;
+                }
                 self.clone().execute(&command, Time::default())
             }
             Request::Lease { action: LeaseAction::List { after }, .. } => {
@@ -355,10 +354,11 @@ impl Reference {
             Request::Put { .. }
             | Request::Delete { .. }
             | Request::SetMap { .. }
+            | Request::Shard(_)
             | Request::Compact { .. } => {
-                unreachable!("the request is not a read")
+                unreachable!("the request is not a read of a client")
             }
-        }
+        })
     }
 
     /// Renews or shows a lease.

@@ -2,16 +2,20 @@
 //! epoch that orders its versions.
 //!
 //! A [`ShardMap`] is always valid: its members have different names, at least one is active, and
-//! each slot has an owner among them. A change is first planned (`plan`) and then applied
-//! (`apply_plan`), which increments the epoch. A copy of the map is a hint: each cluster decides
-//! for itself which slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the
-//! map as JSON.
+//! each slot has an owner among them. A change is first planned (`plan`). If slots hold no data,
+//! as in a cache, `apply_plan` gives them to their new owners at once. Otherwise `start_plan` only
+//! sets the *target* of each slot, and the owners change as the data arrives ([`crate::moves`]).
+//! Each change increments the epoch. A copy of the map is a hint: each cluster decides for itself
+//! which slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the map as JSON.
+
+mod targets;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::targets::Pace;
 use crate::json::ShardMapError;
 use crate::plan::{Change, Move, Plan, PlanError, assign};
 use crate::slots::{Contender, Slot, SlotBits, WEIGHT_MAX};
@@ -207,7 +211,7 @@ pub struct SlotChange<'a> {
 ///
 /// - 1 to [`MEMBERS_MAX`] valid members with different names;
 /// - at least one of them is active;
-/// - each slot has an owner among them, and an epoch of 1 or more.
+/// - each slot has an owner and a target among them, and an epoch of 1 or more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     pub(crate) name: String,
@@ -220,6 +224,11 @@ pub struct ShardMap {
     pub(crate) slot_owners: Vec<u16>,
     /// For each slot how many owners it has had, the present one included.
     pub(crate) slot_epochs: Vec<u32>,
+    /// For each slot the index of the member that it is planned to move to, or else of its owner.
+    pub(crate) slot_targets: Vec<u16>,
+    /// How many slots the last plan was going to move when it was started.
+    pub(crate) slots_planned: u32,
+    pub(crate) pace: Pace,
 }
 
 impl ShardMap {
@@ -250,7 +259,10 @@ impl ShardMap {
             ttl_s: ShardMap::TTL_S,
             slot_epochs: vec![1; slots.count()],
             members,
+            slot_targets: slot_owners.clone(),
             slot_owners,
+            slots_planned: 0,
+            pace: Pace::default(),
         };
         map.check()?;
         Ok(map)
@@ -300,6 +312,12 @@ impl ShardMap {
         counts
     }
 
+    /// The member that orders all changes of this map in its Raft log: the first one. So only one
+    /// cluster can make the next epoch. Requests for keys do not depend on the coordinator.
+    pub fn coordinator(&self) -> &Member {
+        &self.members[0]
+    }
+
     /// The slot of a key.
     #[inline]
     pub fn slot(&self, key: &[u8]) -> Slot {
@@ -341,74 +359,31 @@ impl ShardMap {
         let current_owners: Vec<Option<u16>> = owners.iter().map(|owner| Some(*owner)).collect();
         let slot_owners = assign(self.slots, &current_owners, &contenders(&members))
             .ok_or(PlanError::NoActiveMember)?;
-
-        let mut moves: BTreeMap<(u16, u16), Vec<Slot>> = BTreeMap::new();
-        let mut epochs_exhausted = self.epoch.0 == u64::MAX;
-        for ((slot, before), after) in self.slots.all().zip(&owners).zip(&slot_owners) {
-            if before != after {
-                moves.entry((*before, *after)).or_default().push(slot);
-                epochs_exhausted |= self.slot_epochs[usize::from(slot.0)] == u32::MAX;
-            }
-        }
-        if epochs_exhausted {
+        let moves = moves_between(&members, &owners, &slot_owners);
+        let is_exhausted = |slot: &Slot| self.slot_epochs[usize::from(slot.0)] == u32::MAX;
+        if self.epoch.0 == u64::MAX || moves.iter().flat_map(|it| &it.slots).any(is_exhausted) {
             return Err(PlanError::EpochsExhausted);
         }
-        let id = |at: u16| members[usize::from(at)].id.clone();
-        let moves = moves
-            .into_iter()
-            .map(|((from, to), slots)| Move { from: id(from), to: id(to), slots })
-            .collect();
         Ok(Plan {
             map_name: self.name.clone(),
             base_epoch: self.epoch,
             members,
+            owners_before: owners,
             slot_owners,
             moves,
         })
     }
 
-    /// Applies a plan and increments the epoch. The plan must have been made for the current epoch
-    /// of this map.
+    /// Gives the slots of a plan to their new owners at once, and increments the epoch. This suits
+    /// slots without data; see [`ShardMap::start_plan`] for others. The plan must have been made
+    /// for the current epoch of this map.
     pub fn apply_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
-        if plan.map_name != self.name {
-            let (planned, ours) = (plan.map_name.clone(), self.name.clone());
-            return Err(PlanError::OtherMap { planned, ours });
+        self.start_plan(plan)?;
+        for slot in plan.moves.iter().flat_map(|it| &it.slots) {
+            self.slot_epochs[usize::from(slot.0)] += 1;
         }
-        if plan.base_epoch != self.epoch {
-            return Err(PlanError::Stale { planned: plan.base_epoch, now: self.epoch });
-        }
-        for Move { slots, .. } in &plan.moves {
-            for slot in slots {
-                self.slot_epochs[usize::from(slot.0)] += 1;
-            }
-        }
-        self.members.clone_from(&plan.members);
-        self.slot_owners.clone_from(&plan.slot_owners);
-        self.epoch.0 += 1;
-        self.check().expect("a plan for a valid map gives a valid map");
-        Ok(())
-    }
-
-    /// Replaces the members and moves as few slots as possible: new members get their share,
-    /// removed ones give up all their slots. Does not change the epoch.
-    pub(crate) fn rebalance(&mut self, members: Vec<Member>) -> Result<(), ShardMapError> {
-        check_members(&members)?;
-        let index = |id: &MemberId| members.iter().position(|member| member.id == *id);
-        let new_indexes: Vec<Option<u16>> =
-            self.members.iter().map(|member| index(&member.id).map(|index| index as u16)).collect();
-        let current_owners: Vec<Option<u16>> =
-            self.slot_owners.iter().map(|owner| new_indexes[usize::from(*owner)]).collect();
-        let slot_owners = assign(self.slots, &current_owners, &contenders(&members))
-            .ok_or(ShardMapError::NoActiveMember)?;
-        for (slot, (before, after)) in self.slots.all().zip(current_owners.iter().zip(&slot_owners))
-        {
-            if *before != Some(*after) {
-                let epoch = &mut self.slot_epochs[usize::from(slot.0)];
-                *epoch = epoch.checked_add(1).ok_or(ShardMapError::SlotEpochTooLarge(slot))?;
-            }
-        }
-        self.slot_owners = slot_owners;
-        self.members = members;
+        self.slot_owners.clone_from(&self.slot_targets);
+        self.slots_planned = 0;
         Ok(())
     }
 
@@ -470,9 +445,12 @@ impl ShardMap {
             return Err(ShardMapError::EpochZero);
         }
         check_members(&self.members)?;
-        for (slot, owner) in self.slots.all().zip(&self.slot_owners) {
-            if self.members.len() <= usize::from(*owner) {
-                return Err(ShardMapError::UnknownOwner { slot, member: *owner });
+        for (slot, (owner, target)) in
+            self.slots.all().zip(self.slot_owners.iter().zip(&self.slot_targets))
+        {
+            let member = *owner.max(target);
+            if self.members.len() <= usize::from(member) {
+                return Err(ShardMapError::UnknownOwner { slot, member });
             }
             if self.slot_epochs[usize::from(slot.0)] == 0 {
                 return Err(ShardMapError::SlotEpochZero(slot));
@@ -507,7 +485,10 @@ impl ShardMap {
             }
             Change::Remove(id) => {
                 let removed_at = index(&id)?;
-                let slots = self.slot_counts()[removed_at];
+                let is_its = |(owner, target): &(&u16, &u16)| {
+                    [**owner, **target].map(usize::from).contains(&removed_at)
+                };
+                let slots = self.slot_owners.iter().zip(&self.slot_targets).filter(is_its).count();
                 if 0 < slots {
                     return Err(PlanError::StillOwns { id, slots });
                 }
@@ -522,6 +503,21 @@ impl ShardMap {
             Ok(()) => Ok((members, owners)),
         }
     }
+}
+
+/// The moves that lead from one list of owners to another. Both hold indexes into `members`.
+fn moves_between(members: &[Member], before: &[u16], after: &[u16]) -> Vec<Move> {
+    let mut moves: BTreeMap<(u16, u16), Vec<Slot>> = BTreeMap::new();
+    for (slot, (before, after)) in (0..=u16::MAX).zip(before.iter().zip(after)) {
+        if before != after {
+            moves.entry((*before, *after)).or_default().push(Slot(slot));
+        }
+    }
+    let id = |at: u16| members[usize::from(at)].id.clone();
+    moves
+        .into_iter()
+        .map(|((from, to), slots)| Move { from: id(from), to: id(to), slots })
+        .collect()
 }
 
 /// The members as contenders for slots, in the same order.

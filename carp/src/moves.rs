@@ -1,0 +1,344 @@
+//! The steps by which slots move from one cluster (the source) to another (the destination), while
+//! the source serves them. Each step is an entry in the Raft log of one of the two clusters. This
+//! file has the rules for the steps; the keys themselves are the business of the store.
+//!
+//! ```text
+//!  destination                                      source
+//!  Elsewhere --begin_import--> Importing
+//!                                                   Serving --begin_export--> Exporting
+//!            copies the keys, then the keys that have changed meanwhile
+//!                                                   Exporting --freeze--> Frozen
+//!            copies the last changes
+//!  Importing --complete_import--> Ready
+//!                                                   Frozen --release--> Released
+//!  Ready --activate--> Serving
+//!            the coordinator publishes the new owner in the shard map
+//!                                                   Released --> Dropping --> Elsewhere
+//! ```
+//!
+//! The log of the source decides how a move ends: `release` and `cancel` are entries of that one
+//! log, so exactly one of them takes effect. Until then the source can take the slots back without
+//! asking anyone. A destination that is ready does nothing until the source has told it the result.
+//!
+//! Each step takes effect only in the state that precedes it, and only for the move that it names.
+//! So steps may be repeated or arrive late, and two leaders may drive the same move.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ownership::{Ownership, SlotState};
+use crate::shard_map::{Epoch, MemberId};
+use crate::slots::Slot;
+
+/// Identifies a move. It is never used again for another move.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MoveId {
+    /// The source.
+    pub from: MemberId,
+    /// The destination.
+    pub to: MemberId,
+    /// Counts the imports of the destination, which has one at a time.
+    pub number: u64,
+}
+
+impl fmt::Display for MoveId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "move {} from {} to {}", self.number, self.from, self.to)
+    }
+}
+
+/// A move in the log of its destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// The move.
+    pub id: MoveId,
+    /// The slots that the destination asks for. The source may leave out some of them.
+    pub slots: Vec<Slot>,
+    /// Once all data has arrived: the slots that move, each with its present slot epoch.
+    pub received: Option<Vec<(Slot, u32)>>,
+}
+
+impl Import {
+    /// Whether all data has arrived.
+    pub fn is_ready(&self) -> bool {
+        self.received.is_some()
+    }
+}
+
+/// A move in the log of its source.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Export {
+    /// The [`MoveId::number`].
+    pub number: u64,
+    /// The slots that move, in ascending order; empty once the move has ended.
+    pub slots: Vec<Slot>,
+    /// How far the move has got.
+    pub state: ExportState,
+}
+
+impl Export {
+    /// Ends the move, and returns its slots.
+    pub(crate) fn end(&mut self, state: ExportState) -> Vec<Slot> {
+        self.state = state;
+        std::mem::take(&mut self.slots)
+    }
+}
+
+/// How far a move has got at its source. `Released` and `Cancelled` are final, so even a replica
+/// that lags behind may report them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExportState {
+    /// The source serves the slots, and notes which keys change.
+    Exporting,
+    /// The source accepts no writes for the slots.
+    Frozen,
+    /// The slots belong to the destination.
+    Released {
+        /// The revision of the source's store after it released the slots.
+        revision: u64,
+    },
+    /// The slots stay with the source.
+    Cancelled(CancelReason),
+}
+
+impl ExportState {
+    /// Whether the move has not ended yet.
+    pub fn is_open(self) -> bool {
+        matches!(self, ExportState::Exporting | ExportState::Frozen)
+    }
+}
+
+/// Why a source has cancelled a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CancelReason {
+    /// The source's shard map does not plan the move, or the destination has begun a later one.
+    NotPlanned,
+    /// The slots were frozen for too long.
+    FrozenTooLong,
+    /// The source has no room to note more changed keys.
+    TooManyChanges,
+    /// The lease with this id ties the slots to other slots.
+    Lease(u64),
+}
+
+impl fmt::Display for CancelReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CancelReason::NotPlanned => write!(f, "its shard map does not plan this move"),
+            CancelReason::FrozenTooLong => {
+                write!(f, "the destination took too long for the last step, while writes waited")
+            }
+            CancelReason::TooManyChanges => {
+                write!(f, "too many keys have changed while the slots were copied")
+            }
+            CancelReason::Lease(id) => write!(
+                f,
+                "lease {id} has keys outside the slot of the key that it was granted for; these \
+                 slots stay until the lease ends or is revoked"
+            ),
+        }
+    }
+}
+
+/// The steps at the destination.
+impl Ownership {
+    /// The open import.
+    pub fn import(&self) -> Option<&Import> {
+        self.moves.import.as_ref()
+    }
+
+    /// Chooses the next import, of at most `slots_max` slots. `None` if an import is open, or no
+    /// slot can be imported now. Successive calls take turns among the sources and among their
+    /// slots, so that a move that fails does not hold up the others.
+    pub fn next_import(&self, slots_max: usize) -> Option<(MoveId, Vec<Slot>)> {
+        let number = self.moves.last_import.checked_add(1).filter(|_| self.import().is_none())?;
+        let mut moves = self.map.moves();
+        moves.retain_mut(|it| {
+            it.slots.retain(|slot| self.may_import(*slot, &it.from));
+            !it.slots.is_empty()
+        });
+        let (round, source) =
+            (number.checked_div(moves.len() as u64)?, number % moves.len() as u64);
+        let chosen = moves.swap_remove(source as usize);
+        let batches: Vec<&[Slot]> = chosen.slots.chunks(slots_max).collect();
+        let slots = batches[(round % batches.len() as u64) as usize].to_vec();
+        Some((MoveId { from: chosen.from, to: chosen.to, number }, slots))
+    }
+
+    /// Begins the import that [`Ownership::next_import`] has chosen, if it is still possible.
+    /// Returns whether it has begun.
+    pub fn begin_import(&mut self, id: MoveId, slots: Vec<Slot>) -> bool {
+        let may_begin = self.import().is_none()
+            && id.to == self.cluster
+            && self.moves.last_import < id.number
+            && !slots.is_empty()
+            && slots.iter().all(|slot| self.may_import(*slot, &id.from));
+        if may_begin {
+            self.moves.last_import = id.number;
+            self.moves.import = Some(Import { id, slots, received: None });
+            self.derive_slots();
+        }
+        may_begin
+    }
+
+    /// Records that all data of the open import has arrived. `received` is from
+    /// [`Ownership::exported`]. Returns false if it names slots that are not being imported.
+    pub fn complete_import(&mut self, received: Vec<(Slot, u32)>) -> bool {
+        let is_importing = |(slot, _): &(Slot, u32)| {
+            self.map.slots().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
+        };
+        let is_valid = received.iter().all(is_importing);
+        let import = self.moves.import.as_mut().filter(|import| is_valid && !import.is_ready());
+        let Some(import) = import else { return false };
+        import.received = Some(received);
+        self.derive_slots();
+        true
+    }
+
+    /// Starts to serve the slots of an import that is ready. Call this only after the source has
+    /// reported [`ExportState::Released`] for this move. Returns whether anything has changed.
+    pub fn activate(&mut self, id: &MoveId) -> bool {
+        let import = self.moves.import.take_if(|import| import.id == *id && import.is_ready());
+        let Some(Import { received: Some(received), .. }) = import else { return false };
+        for (slot, slot_epoch) in received {
+            let owner = (self.cluster.clone(), slot_epoch.saturating_add(1));
+            self.moves.unpublished.insert(slot, owner);
+        }
+        self.derive_slots();
+        true
+    }
+
+    /// Gives up an import. If it is ready, call this only after the source has reported
+    /// [`ExportState::Cancelled`] for this move. Returns whether anything has changed.
+    pub fn discard(&mut self, id: &MoveId) -> bool {
+        let Some(import) = self.moves.import.take_if(|import| import.id == *id) else {
+            return false;
+        };
+        self.moves.leftovers.extend(import.slots);
+        self.derive_slots();
+        true
+    }
+
+    /// Records that the keys of all slots in the state [`SlotState::Dropping`] have been dropped.
+    pub fn finish_dropping(&mut self) {
+        self.moves.leftovers.clear();
+        self.derive_slots();
+    }
+
+    fn may_import(&self, slot: Slot, from: &MemberId) -> bool {
+        self.map.target(slot).is_some_and(|target| target.id == self.cluster)
+            && self.slot_state(slot) == SlotState::Elsewhere
+            && self.owner(slot).0.id == *from
+    }
+}
+
+/// The steps at the source.
+impl Ownership {
+    /// How far a move has got. `None` if this cluster has not heard of the move. Only the last move
+    /// to each destination is remembered; earlier ones count as cancelled, however they ended.
+    pub fn export_state(&self, id: &MoveId) -> Option<ExportState> {
+        let last = self.moves.exports.get(&id.to).filter(|_| id.from == self.cluster)?;
+        // The destination has begun a later move, so it no longer cares about the earlier ones.
+        let earlier = ExportState::Cancelled(CancelReason::NotPlanned);
+        (id.number <= last.number).then_some(if id.number == last.number {
+            last.state
+        } else {
+            earlier
+        })
+    }
+
+    /// The moves from this cluster that have not ended yet.
+    pub fn open_exports(&self) -> impl Iterator<Item = (MoveId, &Export)> {
+        let open = self.moves.exports.iter().filter(|(_, export)| export.state.is_open());
+        open.map(|(to, export)| {
+            (MoveId { from: self.cluster.clone(), to: to.clone(), number: export.number }, export)
+        })
+    }
+
+    /// The slots of an open move, each with its slot epoch. Empty for any other move.
+    pub fn exported(&self, id: &MoveId) -> Vec<(Slot, u32)> {
+        let export = self.open_exports().filter(|(open, _)| open == id);
+        export.flat_map(|(_, it)| &it.slots).map(|slot| (*slot, self.owner(*slot).1)).collect()
+    }
+
+    /// Begins to export those of the `wanted` slots that may move, or cancels the move if there are
+    /// none. `epoch` is that of the destination's map: if this cluster's map is older and does not
+    /// plan the move yet, nothing happens. Nor does it if the request is so old that this cluster
+    /// may have forgotten the move. `lease_of` names a lease that keeps a slot from moving.
+    pub fn begin_export(
+        &mut self,
+        id: &MoveId,
+        wanted: &[Slot],
+        epoch: Epoch,
+        lease_of: impl Fn(Slot) -> Option<u64>,
+    ) {
+        let may_export = |slot: &Slot| {
+            self.map.target(*slot).is_some_and(|target| target.id == id.to)
+                && self.slot_state(*slot).is_served()
+                && !self.moves.unpublished.contains_key(slot)
+        };
+        let mut slots: Vec<Slot> = wanted.iter().copied().filter(may_export).collect();
+        let may_be_known =
+            self.export_state(id).is_some() || epoch < self.moves.exports_known_since;
+        if may_be_known || (slots.is_empty() && self.map.epoch() < epoch) {
+            return;
+        }
+        let lease = slots.iter().find_map(|slot| lease_of(*slot));
+        slots.retain(|slot| lease_of(*slot).is_none());
+        slots.sort_unstable();
+        slots.dedup();
+        let state = match slots.is_empty() {
+            true => {
+                ExportState::Cancelled(lease.map_or(CancelReason::NotPlanned, CancelReason::Lease))
+            }
+            false => ExportState::Exporting,
+        };
+        self.record_export(id, slots, state);
+    }
+
+    /// Stops writes to the slots of a move that is being copied.
+    pub fn freeze(&mut self, id: &MoveId) {
+        if let Some(export) = self.open_export(id) {
+            export.state = ExportState::Frozen;
+            self.derive_slots();
+        }
+    }
+
+    /// Gives the frozen slots of a move to the destination. Call this only after the destination
+    /// has reported that it is ready. `revision` is passed on to the destination.
+    pub fn release(&mut self, id: &MoveId, revision: u64) {
+        let exported = self.exported(id);
+        let frozen = self.open_export(id).filter(|export| export.state == ExportState::Frozen);
+        let Some(export) = frozen else {
+            // If the move has not ended, this cluster was restored from a backup that is older
+            // than the freeze.
+            return self.cancel(id, CancelReason::NotPlanned);
+        };
+        export.end(ExportState::Released { revision });
+        for (slot, slot_epoch) in exported {
+            self.moves.unpublished.insert(slot, (id.to.clone(), slot_epoch.saturating_add(1)));
+        }
+        self.derive_slots();
+    }
+
+    /// Takes the slots of a move back, unless the move has ended.
+    pub fn cancel(&mut self, id: &MoveId, reason: CancelReason) {
+        if self.export_state(id).is_none_or(ExportState::is_open) {
+            self.record_export(id, Vec::new(), ExportState::Cancelled(reason));
+        }
+    }
+
+    /// Replaces the last export to the same destination.
+    fn record_export(&mut self, id: &MoveId, slots: Vec<Slot>, state: ExportState) {
+        if id.from == self.cluster && self.others().any(|other| other.id == id.to) {
+            self.moves.exports.insert(id.to.clone(), Export { number: id.number, slots, state });
+            self.derive_slots();
+        }
+    }
+
+    fn open_export(&mut self, id: &MoveId) -> Option<&mut Export> {
+        let is_open = self.export_state(id).is_some_and(ExportState::is_open);
+        self.moves.exports.get_mut(&id.to).filter(|_| is_open)
+    }
+}

@@ -1,0 +1,196 @@
+//! The moves that a shard map plans: each slot has a target, and moves if the target is not its
+//! owner. The map changes the owner only after the target has reported that it serves the slot.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Member, MemberId, MemberState, ShardMap, check_members, contenders, moves_between};
+use crate::json::ShardMapError;
+use crate::plan::{Move, Plan, PlanError, assign};
+use crate::slots::Slot;
+
+/// How fast slots move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pace {
+    /// How many bytes each member may send in a second; 0 for no limit.
+    pub limit_bytes_per_s: u64,
+    /// Whether copying is suspended. A move whose data has been copied still ends.
+    pub paused: bool,
+}
+
+impl Default for Pace {
+    fn default() -> Pace {
+        Pace { limit_bytes_per_s: 32 << 20, paused: false }
+    }
+}
+
+impl ShardMap {
+    /// Sets the members and the targets of a plan, and increments the epoch. The plan replaces the
+    /// moves that were planned before. It must have been made for the current epoch of this map.
+    ///
+    /// ```
+    /// use carp::{Change, Member, MemberId, ShardMap};
+    ///
+    /// let [one, two] = ["one", "two"].map(|name| MemberId::new(name).unwrap());
+    /// let mut map = ShardMap::new("kv", Member::new(one, Vec::new()))?;
+    /// map.start_plan(&map.plan(Change::Add(Member::new(two.clone(), Vec::new())))?)?;
+    /// assert_eq!((map.slot_counts(), map.slots_left()), (vec![16384, 0], 8192));
+    ///
+    /// // The second cluster reports that it serves a slot, as the second owner of that slot.
+    /// map.publish(&two, &[(map.moves()[0].slots[0], 2)]);
+    /// assert_eq!((map.slot_counts(), map.slots_left()), (vec![16383, 1], 8191));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn start_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
+        if plan.map_name != self.name {
+            let (planned, ours) = (plan.map_name.clone(), self.name.clone());
+            return Err(PlanError::OtherMap { planned, ours });
+        }
+        if plan.base_epoch != self.epoch {
+            return Err(PlanError::Stale { planned: plan.base_epoch, now: self.epoch });
+        }
+        self.members.clone_from(&plan.members);
+        self.slot_owners.clone_from(&plan.owners_before);
+        self.set_targets(plan.slot_owners.clone());
+        self.epoch.0 += 1;
+        self.check().expect("a plan for a valid map gives a valid map");
+        Ok(())
+    }
+
+    /// The member that a slot is planned to move to, or else its owner; `None` if there is no such
+    /// slot.
+    pub fn target(&self, slot: Slot) -> Option<&Member> {
+        self.slot_targets.get(usize::from(slot.0)).map(|at| &self.members[usize::from(*at)])
+    }
+
+    /// The planned moves that have not been published yet, ordered like those of a [`Plan`].
+    pub fn moves(&self) -> Vec<Move> {
+        match self.slot_owners == self.slot_targets {
+            true => Vec::new(),
+            false => moves_between(&self.members, &self.slot_owners, &self.slot_targets),
+        }
+    }
+
+    /// The number of slots that still have to move.
+    pub fn slots_left(&self) -> usize {
+        self.slot_owners.iter().zip(&self.slot_targets).filter(|(from, to)| from != to).count()
+    }
+
+    /// The number of slots that the last plan moves in total. It is at least `slots_left`.
+    pub fn slots_planned(&self) -> usize {
+        self.slots_left().max(self.slots_planned as usize)
+    }
+
+    /// How fast slots move.
+    pub fn pace(&self) -> Pace {
+        self.pace
+    }
+
+    /// Sets how fast slots move. Increments the epoch if that is a change.
+    pub fn set_pace(&mut self, pace: Pace) {
+        if self.pace != pace {
+            self.pace = pace;
+            self.next_epoch();
+        }
+    }
+
+    /// Plans no moves any more: each slot stays with its present owner. Increments the epoch if
+    /// that is a change. A slot that has just moved, but is not published yet, will move back.
+    pub fn cancel_moves(&mut self) {
+        if self.slot_owners != self.slot_targets {
+            self.set_targets(self.slot_owners.clone());
+            self.next_epoch();
+        }
+    }
+
+    /// Records that a member serves these slots, each with its slot epoch
+    /// ([`Ownership::gained`](crate::Ownership::gained)). Slots for which the map already has this
+    /// slot epoch or a later one are ignored. Returns whether the map has changed; if so, its epoch
+    /// was incremented.
+    pub fn publish(&mut self, owner: &MemberId, gained: &[(Slot, u32)]) -> bool {
+        let Some(owner) = self.index_of(owner) else { return false };
+        let mut has_changed = false;
+        for (slot, slot_epoch) in gained {
+            let at = usize::from(slot.0);
+            if self.slot_epochs.get(at).is_some_and(|known| known < slot_epoch) {
+                (self.slot_owners[at], self.slot_epochs[at]) = (owner, *slot_epoch);
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.next_epoch();
+        }
+        has_changed
+    }
+
+    /// Removes a member that is lost for good, and gives its slots to the other members without
+    /// their data. Increments the epoch.
+    ///
+    /// # Errors
+    /// There is no such member, or no other active one.
+    pub fn forget(&mut self, id: &MemberId) -> Result<(), PlanError> {
+        let lost = self.index_of(id).ok_or_else(|| PlanError::UnknownMember(id.clone()))?;
+        let mut members = self.members.clone();
+        members[usize::from(lost)].state = MemberState::Draining;
+        // A slot that was on its way from the lost member goes to its target, which may have the
+        // data already.
+        let owners = self.slot_owners.iter().zip(&self.slot_targets);
+        let owners: Vec<u16> =
+            owners.map(|(from, to)| if *from == lost { *to } else { *from }).collect();
+        let kept: Vec<Option<u16>> = owners.iter().map(|it| (*it != lost).then_some(*it)).collect();
+        let targets = assign(self.slots, &kept, &contenders(&members));
+        let targets = targets.ok_or(PlanError::NoActiveMember)?;
+        let renumber = |at: u16| if lost < at { at - 1 } else { at };
+        for (at, (kept, target)) in kept.iter().zip(&targets).enumerate() {
+            if self.slot_owners[at] == lost {
+                // The lost member may have released the slot, which used the next slot epoch.
+                self.slot_epochs[at] = self.slot_epochs[at].saturating_add(2);
+            }
+            self.slot_owners[at] = renumber(kept.unwrap_or(*target));
+        }
+        self.members.remove(usize::from(lost));
+        self.set_targets(targets.into_iter().map(renumber).collect());
+        self.next_epoch();
+        Ok(())
+    }
+
+    /// Replaces the members, and sets the targets. `wanted` has the target of each slot as an index
+    /// into `members`; without it, as few slots as possible move. Does not change the epoch.
+    pub(crate) fn retarget(
+        &mut self,
+        members: Vec<Member>,
+        wanted: Option<Vec<u16>>,
+    ) -> Result<(), ShardMapError> {
+        check_members(&members)?;
+        let index = |old: &Member| members.iter().position(|new| new.id == old.id);
+        let new_indexes: Vec<Option<usize>> = self.members.iter().map(index).collect();
+        let renumber = |owner: &u16| match new_indexes[usize::from(*owner)] {
+            Some(index) => Ok(index as u16),
+            None => Err(ShardMapError::OwnerMissing(self.members[usize::from(*owner)].id.clone())),
+        };
+        let owners = self.slot_owners.iter().map(renumber).collect::<Result<Vec<u16>, _>>()?;
+        // The target of a slot may serve it already, before that is published.
+        self.slot_targets.iter().try_for_each(|target| renumber(target).map(drop))?;
+        let fewest_moves = || {
+            let owners: Vec<Option<u16>> = owners.iter().copied().map(Some).collect();
+            assign(self.slots, &owners, &contenders(&members))
+        };
+        let targets = wanted.or_else(fewest_moves).ok_or(ShardMapError::NoActiveMember)?;
+        (self.members, self.slot_owners) = (members, owners);
+        self.set_targets(targets);
+        Ok(())
+    }
+
+    fn set_targets(&mut self, targets: Vec<u16>) {
+        self.slot_targets = targets;
+        self.slots_planned = self.slots_left() as u32;
+    }
+
+    fn index_of(&self, id: &MemberId) -> Option<u16> {
+        self.members.iter().position(|member| member.id == *id).map(|at| at as u16)
+    }
+
+    /// At the largest epoch, the changed map keeps its epoch, so every cluster refuses it.
+    fn next_epoch(&mut self) {
+        self.epoch.0 = self.epoch.0.saturating_add(1);
+    }
+}

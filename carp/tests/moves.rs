@@ -1,0 +1,418 @@
+//! Tests the steps by which slots move between clusters: first in short stories, then in a random
+//! model in which maps and steps arrive late, twice or never.
+
+use carp::moves::{CancelReason, ExportState, MoveId};
+use carp::{Change, Epoch, Member, MemberId, Ownership, ShardMap, Slot, SlotBits, SlotState};
+use proptest::prelude::*;
+
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+const SLOTS: usize = 8;
+const RELEASED: ExportState = ExportState::Released { revision: 7 };
+
+fn id(name: &str) -> MemberId {
+    MemberId::new(name).unwrap()
+}
+
+fn member(name: &str) -> Member {
+    Member::new(id(name), Vec::new())
+}
+
+fn first_map() -> ShardMap {
+    let members = vec![member("a"), member("b")];
+    ShardMap::with_members("kv", SlotBits::new(3).unwrap(), 0, members).unwrap()
+}
+
+fn first_ownership(name: &str, map: &ShardMap) -> Ownership {
+    Ownership::install(None, &id(name), map.clone(), |_| 0).unwrap().unwrap()
+}
+
+/// Installs a map, unless it is outdated.
+fn follow(own: &mut Ownership, map: &ShardMap) {
+    if own.shard_map().epoch() < map.epoch() {
+        *own = Ownership::install(Some(own), own.cluster(), map.clone(), |_| 0).unwrap().unwrap();
+    }
+}
+
+/// One slot on its way from `a` to `b`.
+struct Story {
+    map: ShardMap,
+    a: Ownership,
+    b: Ownership,
+    id: MoveId,
+    slot: Slot,
+}
+
+impl Story {
+    /// The move after so many of its six steps.
+    fn after(steps: usize) -> Story {
+        let mut map = first_map();
+        map.start_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
+        let (a, b) = (first_ownership("a", &map), first_ownership("b", &map));
+        let (id, slots) = b.next_import(1).unwrap();
+        let mut story = Story { map, a, b, id, slot: slots[0] };
+        (0..steps).for_each(|step| story.take(step));
+        story
+    }
+
+    fn take(&mut self, step: usize) {
+        let Story { map, a, b, id, slot } = self;
+        match step {
+            0 => _ = b.begin_import(id.clone(), vec![*slot]),
+            1 => a.begin_export(id, &[*slot], map.epoch(), |_| None),
+            2 => a.freeze(id),
+            3 => _ = b.complete_import(a.exported(id)),
+            4 => a.release(id, 7),
+            _ => _ = b.activate(id),
+        }
+    }
+
+    fn change_map(&mut self, change: impl FnOnce(&mut ShardMap)) {
+        change(&mut self.map);
+        follow(&mut self.a, &self.map);
+        follow(&mut self.b, &self.map);
+    }
+
+    fn states(&self) -> (SlotState, SlotState) {
+        (self.a.slot_state(self.slot), self.b.slot_state(self.slot))
+    }
+}
+
+#[test]
+fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
+    use SlotState::*;
+    let mut story = Story::after(0);
+    let states = [
+        (Serving, Importing),
+        (Exporting, Importing),
+        (Frozen, Importing),
+        (Frozen, Ready),
+        (Released, Ready),
+        (Released, Serving),
+    ];
+    for (step, expected) in states.into_iter().enumerate() {
+        story.take(step);
+        assert_eq!(story.states(), expected);
+        let before = (story.a.clone(), story.b.clone());
+        (0..=step).for_each(|earlier| story.take(earlier));
+        assert_eq!((story.a.clone(), story.b.clone()), before, "after step {step}");
+    }
+    let (owner, slot_epoch) = story.a.owner(story.slot);
+    assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source knows more than its map");
+    let gained = story.b.gained();
+    story.change_map(|map| assert!(map.publish(&id("b"), &gained)));
+    assert_eq!((story.states(), story.b.gained()), ((Dropping, Serving), Vec::new()));
+    story.a.finish_dropping();
+    assert_eq!(story.states(), (Elsewhere, Serving));
+}
+
+#[test]
+fn a_move_is_either_released_or_cancelled() {
+    for steps in 1..=6 {
+        let mut story = Story::after(steps);
+        story.a.cancel(&story.id, CancelReason::FrozenTooLong);
+        (1..=4).for_each(|step| story.take(step));
+        let cancelled = (ExportState::Cancelled(CancelReason::FrozenTooLong), SlotState::Serving);
+        let expected = if steps < 5 { cancelled } else { (RELEASED, SlotState::Released) };
+        assert_eq!((story.a.export_state(&story.id).unwrap(), story.states().0), expected);
+    }
+}
+
+#[test]
+fn an_import_that_was_discarded_does_not_begin_again() {
+    let mut story = Story::after(1);
+    story.b.discard(&story.id);
+    story.b.finish_dropping();
+    story.take(0);
+    assert_eq!(story.b.import(), None);
+}
+
+#[test]
+fn slots_that_are_not_frozen_are_not_released() {
+    let mut story = Story::after(2);
+    story.take(4);
+    assert_eq!(story.states().0, SlotState::Serving);
+}
+
+#[test]
+fn a_cancelled_plan_does_not_end_an_import_that_is_ready() {
+    use SlotState::*;
+    let cancelled = (Serving, Dropping);
+    let states =
+        [cancelled, cancelled, cancelled, (Serving, Ready), (Released, Ready), (Released, Serving)];
+    for (steps, expected) in (1..).zip(states) {
+        let mut story = Story::after(steps);
+        story.change_map(ShardMap::cancel_moves);
+        assert_eq!(story.states(), expected, "after {steps} steps");
+    }
+}
+
+#[test]
+fn a_source_with_an_older_map_waits_and_one_with_a_newer_map_cancels() {
+    let Story { id, slot, .. } = Story::after(1);
+    let mut a = first_ownership("a", &first_map());
+    a.begin_export(&id, &[slot], Epoch(2), |_| None);
+    assert_eq!(a.export_state(&id), None);
+    a.begin_export(&id, &[slot, Slot(999)], Epoch(1), |_| None);
+    assert_eq!(a.export_state(&id), Some(ExportState::Cancelled(CancelReason::NotPlanned)));
+}
+
+#[test]
+fn when_a_member_is_forgotten_the_other_one_serves_the_slot_and_keeps_only_current_keys() {
+    for steps in 0..=6 {
+        for (lost, keeps_keys) in [("a", steps == 0 || steps == 6), ("b", steps < 5)] {
+            let mut story = Story::after(steps);
+            story.change_map(|map| {
+                // The source is draining, and only an active member can take over.
+                if lost == "b" {
+                    map.start_plan(&map.plan(Change::Weight(id("a"), 1)).unwrap()).unwrap();
+                }
+                map.forget(&id(lost)).unwrap();
+            });
+            let Story { a, b, slot, .. } = story;
+            let (mut left, lost) = if lost == "a" { (b, a) } else { (a, b) };
+            assert_eq!(left.slot_state(slot) != SlotState::Dropping, keeps_keys, "{steps} steps");
+            assert!(steps < 5 || left.owner(slot).1 == 3, "the release has used slot epoch 2");
+            left.finish_dropping();
+            assert_eq!((left.count(SlotState::Serving), lost.slots_serving()), (SLOTS, 0));
+        }
+    }
+}
+
+#[test]
+fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
+    for (steps, of_source, part, other) in [
+        (2, true, "\"slots\":[", "\"slots\":[8,"),
+        (2, true, "\"exports\":{\"b\"", "\"exports\":{\"x\""),
+        (5, true, "[\"b\",2]", "[\"x\",2]"),
+        (5, true, "\"leftovers\":[", "\"leftovers\":[8"),
+        (4, false, "\"received\":[", "\"received\":[[8,1],"),
+        (4, false, "\"from\":\"a\"", "\"from\":\"x\""),
+        (4, false, "\"cluster\":\"b\"", "\"cluster\":\"x\""),
+        (0, false, "\"cluster\":\"b\"", "\"cluster\":\"b c\""),
+        (0, false, "\\\"carp\\\":2", "\\\"carp\\\":3"),
+    ] {
+        let story = Story::after(steps);
+        let text = if of_source { story.a } else { story.b }.to_json();
+        assert!(text.contains(part), "{part} in {text}");
+        Ownership::from_json(text.replacen(part, other, 1).as_bytes()).expect_err(other);
+    }
+}
+
+/// A step of a move, with what its sender knew when it was sent.
+#[derive(Clone, Debug)]
+enum Step {
+    Import(Vec<Slot>),
+    Export(Vec<Slot>, Epoch),
+    Freeze,
+    Complete(Vec<(Slot, u32)>, [u32; SLOTS]),
+    Release,
+    Activate,
+    Discard,
+    TimeOut,
+}
+
+/// Four clusters. The data of a slot is the number of writes to it.
+struct Model {
+    maps: Vec<ShardMap>,
+    clusters: [Ownership; 4],
+    data: [[u32; SLOTS]; 4],
+    is_lost: [bool; 4],
+    /// What the owner of each slot must have; `None` after the slot was lost with a cluster.
+    written: [Option<u32>; SLOTS],
+    /// Each of these steps may be taken at any time, any number of times.
+    sent: Vec<(MoveId, Step)>,
+}
+
+fn index(id: &MemberId) -> usize {
+    NAMES.iter().position(|name| *name == id.as_str()).unwrap()
+}
+
+impl Model {
+    fn new() -> Model {
+        Model {
+            maps: vec![first_map()],
+            clusters: NAMES.map(|name| first_ownership(name, &first_map())),
+            data: Default::default(),
+            is_lost: [false; 4],
+            written: [Some(0); SLOTS],
+            sent: Vec::new(),
+        }
+    }
+
+    fn newest(&self) -> &ShardMap {
+        self.maps.last().unwrap()
+    }
+
+    fn living(&self) -> Vec<usize> {
+        (0..4).filter(|who| !self.is_lost[*who]).collect()
+    }
+
+    fn servers(&self, slot: Slot) -> Vec<usize> {
+        let serves = |who: &usize| self.clusters[*who].slot_state(slot).is_served();
+        self.living().into_iter().filter(serves).collect()
+    }
+
+    /// Makes the next map, if `change` says that it has succeeded.
+    fn change_map(&mut self, change: impl FnOnce(&mut ShardMap) -> bool) -> bool {
+        let mut map = self.newest().clone();
+        let has_changed = change(&mut map) && map.epoch() != self.newest().epoch();
+        self.maps.extend(has_changed.then_some(map));
+        has_changed
+    }
+
+    fn plan(&mut self, change: Change) -> bool {
+        self.change_map(|map| map.plan(change).and_then(|plan| map.start_plan(&plan)).is_ok())
+    }
+
+    fn publish(&mut self, who: usize) {
+        let gained = self.clusters[who].gained();
+        self.change_map(|map| map.publish(&id(NAMES[who]), &gained));
+    }
+
+    /// A member is removed only when it has the newest map and no slot is on its way to it.
+    fn remove(&mut self, who: usize) {
+        let own = &self.clusters[who];
+        let is_idle = own.import().is_none() && own.gained().is_empty();
+        if is_idle && own.shard_map() == self.newest() && self.plan(Change::Remove(id(NAMES[who])))
+        {
+            self.sent.retain(|(id, _)| index(&id.to) != who);
+        }
+    }
+
+    /// A member is forgotten only after it has failed, and after all gains have been published.
+    fn forget(&mut self, who: usize) {
+        self.living().into_iter().for_each(|who| self.publish(who));
+        if self.change_map(|map| map.forget(&id(NAMES[who])).is_ok()) {
+            self.is_lost[who] = true;
+            self.sent.retain(|(id, _)| index(&id.from) != who && index(&id.to) != who);
+            for slot in self.newest().slots().all() {
+                if self.servers(slot).is_empty() {
+                    self.written[usize::from(slot.0)] = None;
+                }
+            }
+        }
+    }
+
+    /// The step that a destination wants next.
+    fn next_step(&self, who: usize) -> Option<(MoveId, Step)> {
+        let own = &self.clusters[who];
+        let Some(import) = own.import() else {
+            return own.next_import(2).map(|(id, slots)| (id, Step::Import(slots)));
+        };
+        let from = Some(index(&import.id.from)).filter(|from| !self.is_lost[*from])?;
+        let source = &self.clusters[from];
+        let step = match (source.export_state(&import.id), import.is_ready()) {
+            (Some(ExportState::Cancelled(_)), _) => Step::Discard,
+            (Some(ExportState::Released { .. }), _) => Step::Activate,
+            (_, true) => Step::Release,
+            (None, _) => Step::Export(import.slots.clone(), own.shard_map().epoch()),
+            (Some(ExportState::Exporting), _) => Step::Freeze,
+            (Some(ExportState::Frozen), _) => {
+                Step::Complete(source.exported(&import.id), self.data[from])
+            }
+        };
+        Some((import.id.clone(), step))
+    }
+
+    fn take(&mut self, (id, step): (MoveId, Step)) {
+        let (from, to) = (index(&id.from), index(&id.to));
+        let [source, destination] = self.clusters.get_disjoint_mut([from, to]).unwrap();
+        match step {
+            Step::Import(slots) => _ = destination.begin_import(id, slots),
+            Step::Export(slots, epoch) => source.begin_export(&id, &slots, epoch, |_| None),
+            Step::Freeze => source.freeze(&id),
+            Step::Complete(slots, data) => {
+                let is_open = destination.import().is_some_and(|import| import.id == id);
+                if is_open && destination.complete_import(slots.clone()) {
+                    for at in slots.iter().map(|(slot, _)| usize::from(slot.0)) {
+                        self.data[to][at] = data[at];
+                    }
+                }
+            }
+            Step::Release => source.release(&id, 7),
+            Step::Activate => _ = destination.activate(&id),
+            Step::Discard => _ = destination.discard(&id),
+            Step::TimeOut => source.cancel(&id, CancelReason::FrozenTooLong),
+        }
+    }
+
+    fn drop_keys(&mut self, who: usize) {
+        for (slot, data) in (0..).map(Slot).zip(&mut self.data[who]) {
+            if self.clusters[who].slot_state(slot) == SlotState::Dropping {
+                *data = 0;
+            }
+        }
+        self.clusters[who].finish_dropping();
+    }
+
+    fn event(&mut self, kind: u8, who: usize, number: usize) {
+        let name = id(NAMES[who]);
+        match kind {
+            0..=2 => _ = self.plan(Change::Add(member(NAMES[who]))),
+            3 => _ = self.plan(Change::Drain(name)),
+            4 => _ = self.plan(Change::Weight(name, 1 + number as u32 % 4)),
+            5 if number < 16 => self.forget(who),
+            5 => _ = self.change_map(|map| (map.cancel_moves(), true).1),
+            6..=8 => self.remove(who),
+            9..=14 => self.publish(who),
+            15..=19 => self.drop_keys(who),
+            20..=34 => {
+                let at = self.maps.len().saturating_sub(1 + (number % 8).saturating_sub(4));
+                follow(&mut self.clusters[who], &self.maps[at]);
+            }
+            35..=44 if !self.sent.is_empty() => {
+                let (id, step) = self.sent[self.sent.len() - 1 - number % self.sent.len()].clone();
+                self.take((id, if kind == 35 { Step::TimeOut } else { step }));
+            }
+            _ => {
+                let Some(step) = self.next_step(who) else { return };
+                self.sent.push(step.clone());
+                if !number.is_multiple_of(8) {
+                    self.take(step);
+                }
+            }
+        }
+    }
+
+    /// Checks each slot, and then writes to it if its owner accepts that.
+    fn check_and_write(&mut self) {
+        for (at, slot) in self.newest().slots().all().enumerate() {
+            let servers = self.servers(slot);
+            assert!(servers.len() <= 1, "slot {slot} is served by {servers:?}");
+            let Some(&who) = servers.first() else { continue };
+            let data = &mut self.data[who][at];
+            assert_eq!(*data, self.written[at].unwrap_or(*data), "slot {slot} has lost a write");
+            *data += u32::from(self.clusters[who].slot_state(slot) != SlotState::Frozen);
+            self.written[at] = Some(*data);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_slot_has_one_owner_with_all_writes_and_every_move_ends(
+        events in prop::collection::vec((0..100u8, 0..4usize, 0..64usize), 0..500),
+    ) {
+        let mut model = Model::new();
+        for (kind, who, number) in events {
+            if !model.is_lost[who] {
+                model.event(kind, who, number);
+                model.check_and_write();
+            }
+        }
+        for own in &model.clusters {
+            prop_assert_eq!(Ownership::from_json(own.to_json().as_bytes()), Ok(own.clone()));
+        }
+        for who in model.living().repeat(60) {
+            follow(&mut model.clusters[who], model.maps.last().unwrap());
+            model.next_step(who).into_iter().for_each(|step| model.take(step));
+            model.publish(who);
+            model.drop_keys(who);
+            model.check_and_write();
+        }
+        for slot in model.newest().slots().all() {
+            prop_assert_eq!(model.servers(slot), [index(&model.newest().target(slot).unwrap().id)]);
+        }
+        prop_assert_eq!(model.newest().slots_left(), 0);
+    }
+}

@@ -1,0 +1,164 @@
+//! The commands that change the shard map in force. Those that decide where slots go (`add`,
+//! `drain`, `remove`, `weight`, `forget`, `cancel`, `apply`) all take the same steps: show the dry
+//! run, ask, make the change, and follow the moves. `pause`, `resume` and `limit` act at once.
+
+use carp::{Member, ShardMap};
+use kv_client::json::shard_map::PlannedChange;
+use kv_client::{Error, InstalledMap, MapChange};
+use kv_service::units::format_size;
+use serde_json::json;
+
+use super::{moves, preview};
+use crate::args::{ApplyArgs, ChangeCommand, ChangeOptions, ForgetArgs, Format};
+use crate::cluster::ask_in_turn;
+use crate::exit::{CliError, UNHEALTHY};
+use crate::output::{self, counted};
+use crate::session::Session;
+
+/// `kv carp add`, `drain`, `remove` and `weight`.
+pub async fn members(
+    session: &Session,
+    command: ChangeCommand,
+    options: &ChangeOptions,
+) -> Result<(), CliError> {
+    let change = super::change_of(command)?;
+    let plan = session.client.plan_change(&change).await?;
+    let make = async || Ok(session.client.change_shard_map(&MapChange::Members(change)).await?);
+    carry_out(session, options, &plan, None, make).await
+}
+
+/// `kv carp forget`.
+pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError> {
+    let id = super::member_id(&args.name)?;
+    if !args.accept_data_loss && !args.options.dry_run {
+        return Err(CliError::usage(format!(
+            "all keys of {id} would be lost. If the cluster still works, use kv carp drain; if \
+             some of its data is left, use kv recover; otherwise add --accept-data-loss"
+        )));
+    }
+    let before = super::load(session, None).await?;
+    let mut after = before.clone();
+    after.forget(&id).map_err(super::impossible)?;
+    let lost = counted(before.diff(&after).len(), "slot");
+    let warning = format!("the keys in the {lost} of {id} will be lost");
+    let plan = PlannedChange::between(Some(&before), &after);
+    let make = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
+    carry_out(session, &args.options, &plan, Some(warning), make).await
+}
+
+/// `kv carp cancel`.
+pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), CliError> {
+    let before = super::load(session, None).await?;
+    let mut after = before.clone();
+    after.cancel_moves();
+    let staying = counted(before.slots_left(), "slot");
+    let warning = format!("the planned moves of {staying} will be cancelled");
+    let plan = PlannedChange::between(Some(&before), &after);
+    let make = async || Ok(session.client.change_shard_map(&MapChange::Cancel).await?);
+    carry_out(session, options, &plan, Some(warning), make).await
+}
+
+/// `kv carp apply`.
+pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> {
+    let before = session.client.shard_map().await?;
+    let after = super::read_file(&args.file, before.as_ref())?;
+    let make = async || {
+        let installed = session.client.set_shard_map(&after).await?;
+        // Clusters without a map do not know each other, so each needs its own copy.
+        if before.is_none() {
+            for member in after.members() {
+                send_first_map(session, member, &after).await?;
+            }
+        }
+        Ok(installed)
+    };
+    let plan = PlannedChange::between(before.as_ref(), &after);
+    carry_out(session, &args.options, &plan, None, make).await
+}
+
+/// `kv carp pause`.
+pub async fn pause(session: &Session) -> Result<(), CliError> {
+    let done = "moves are paused; kv carp resume continues them";
+    set_pace(session, &MapChange::Pause, done).await
+}
+
+/// `kv carp resume`.
+pub async fn resume(session: &Session) -> Result<(), CliError> {
+    let done = "moves continue; kv carp moves --watch follows them";
+    set_pace(session, &MapChange::Resume, done).await
+}
+
+/// `kv carp limit`.
+pub async fn limit(session: &Session, bytes_per_s: u64) -> Result<(), CliError> {
+    let done = match bytes_per_s {
+        0 => "slots move without a speed limit".to_owned(),
+        _ => format!("each cluster sends at most {} per second", format_size(bytes_per_s)),
+    };
+    set_pace(session, &MapChange::Limit(bytes_per_s), &done).await
+}
+
+async fn set_pace(session: &Session, change: &MapChange, done: &str) -> Result<(), CliError> {
+    let InstalledMap { epoch, changed } = session.client.change_shard_map(change).await?;
+    if session.format == Format::Json {
+        output::print_json(&json!({ "epoch": epoch, "changed": changed }))?;
+    }
+    session.note(done);
+    Ok(())
+}
+
+/// Shows the plan and the warning, asks, calls `make`, and follows the moves.
+async fn carry_out(
+    session: &Session,
+    options: &ChangeOptions,
+    plan: &PlannedChange,
+    warning: Option<String>,
+    make: impl AsyncFnOnce() -> Result<InstalledMap, CliError>,
+) -> Result<(), CliError> {
+    let is_json = options.follow.json || session.format == Format::Json;
+    if !is_json {
+        preview::show(session, plan)?;
+    }
+    if let Some(warning) = warning {
+        session.note(warning);
+    }
+    if options.dry_run {
+        if is_json {
+            output::print_json(&json!({ "plan": plan, "changed": false }))?;
+        }
+        session.note("nothing was changed");
+        return Ok(());
+    }
+    if !options.yes && !preview::is_confirmed("Make this change?")? {
+        return Err(CliError::other("nothing was changed"));
+    }
+    let InstalledMap { epoch, changed } = make().await?;
+    if is_json {
+        output::print_json(&json!({ "plan": plan, "changed": changed, "epoch": epoch }))?;
+    }
+    if options.no_wait {
+        session.note(format!("epoch {epoch} is decided; kv carp moves --watch follows the moves"));
+        return Ok(());
+    }
+    moves::follow(session, epoch, options.follow.stall_timeout).await.map(drop)
+}
+
+/// Sends a map to a member, trying its nodes in turn. Sending a map twice does no harm.
+async fn send_first_map(
+    session: &Session,
+    member: &Member,
+    map: &ShardMap,
+) -> Result<(), CliError> {
+    let servers = super::servers(member);
+    let sent = ask_in_turn(&servers, async |server| {
+        match session.client.set_shard_map_at(server, map).await {
+            Ok(_) => Ok(Ok(())),
+            // The other nodes of the cluster would refuse the map too.
+            Err(refused @ Error::InvalidRequest(_)) => Ok(Err(refused.to_string())),
+            Err(error) => Err(error.to_string()),
+        }
+    });
+    sent.await.and_then(|accepted| accepted).map_err(|why| {
+        let id = &member.id;
+        CliError::new(UNHEALTHY, format!("{id} does not have the shard map yet: {why}"))
+    })
+}

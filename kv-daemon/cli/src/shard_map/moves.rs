@@ -1,0 +1,177 @@
+//! `kv carp moves`: shows how far the slots have moved, once or until they have all arrived. It
+//! only observes: the clusters move the slots whether or not anybody follows them.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use kv_client::Error;
+use kv_client::json::shard_map::{ClusterProgress, ClusterReport, MovesProgress};
+use kv_service::units::format_size;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::preview;
+use super::progress::Meter;
+use crate::args::{Format, MovesArgs};
+use crate::exit::{CliError, INTERRUPTED, UNHEALTHY};
+use crate::output::{self, Table};
+use crate::session::Session;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often the progress is written as a line of its own, if there is no terminal for a bar.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+const MOVES_GO_ON: &str =
+    "the clusters go on by themselves; see kv carp moves --watch, kv carp pause and kv carp cancel";
+
+/// Exit code 8 if a cluster does not answer or reports a problem.
+pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> {
+    let progress = match args.watch {
+        true => follow(session, 0, args.follow.stall_timeout).await?,
+        false => session.client.moves().await?,
+    };
+    let mut out = output::stdout();
+    match if args.follow.json { Format::Json } else { session.format } {
+        Format::Json => output::print_json(&progress)?,
+        Format::Table if !progress.moves.is_empty() => {
+            cluster_table(&progress).write_columns(&mut out)?;
+            writeln!(out)?;
+            preview::move_table(&progress.moves).write_columns(&mut out)?;
+        }
+        format => cluster_table(&progress).show(format, &mut out)?,
+    }
+    out.flush()?;
+    if !args.watch {
+        session.note(summary(&progress));
+    }
+    let problems = problems(&progress);
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::new(UNHEALTHY, Vec::from_iter(problems).join("; "))),
+    }
+}
+
+/// Shows a progress bar until no slot is left to move, and all clusters have the same map, of
+/// `epoch` or later. Fails after Ctrl-C, or if nothing has moved for `stall_timeout`.
+pub async fn follow(
+    session: &Session,
+    epoch: u64,
+    stall_timeout: Duration,
+) -> Result<MovesProgress, CliError> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let result = tokio::select! {
+        result = poll_until_finished(session, epoch, stall_timeout) => result,
+        _ = interrupt.recv() => {
+            Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_GO_ON}")))
+        }
+    };
+    session.show_progress("");
+    result
+}
+
+async fn poll_until_finished(
+    session: &Session,
+    epoch: u64,
+    stall_timeout: Duration,
+) -> Result<MovesProgress, CliError> {
+    let (begin, mut meter) = (Instant::now(), Meter::default());
+    let (mut shown_problems, mut log_at) = (BTreeSet::new(), Duration::ZERO);
+    loop {
+        let answer = session.client.moves().await;
+        let now = begin.elapsed();
+        let problems = match answer {
+            // This node does not have the changed map yet.
+            Ok(progress) if progress.epoch < epoch => BTreeSet::new(),
+            Err(Error::InvalidRequest(problem)) if problem.kind == "no-map" && epoch != 0 => {
+                BTreeSet::new()
+            }
+            Ok(progress) => {
+                meter.add(now, &progress);
+                if progress.is_finished() && serve_their_slots(session, &progress).await {
+                    session.show_progress("");
+                    let (epoch, moved) = (progress.epoch, meter.total(now));
+                    session.note(format!("{moved}epoch {epoch} is in force in every cluster"));
+                    return Ok(progress);
+                }
+                problems(&progress)
+            }
+            Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_))) => {
+                BTreeSet::from([error.to_string()])
+            }
+            Err(error) => return Err(error.into()),
+        };
+        for problem in problems.difference(&shown_problems) {
+            session.show_progress("");
+            session.note(problem);
+        }
+        shown_problems = problems;
+        if session.shows_progress() {
+            session.show_progress(&meter.line());
+        } else if log_at <= now {
+            session.note(meter.line());
+            log_at = now + LOG_INTERVAL;
+        }
+        if stall_timeout < now - meter.advanced_at() {
+            let reasons: String = shown_problems.iter().map(|it| format!("{it}; ")).collect();
+            let paused = if meter.is_paused() { "moves are paused; " } else { "" };
+            let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_GO_ON}");
+            return Err(CliError::new(UNHEALTHY, what));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether each cluster serves as many slots as the map says. That is not so if slots have moved
+/// just before their move was cancelled: they move back once the map shows their new owner.
+async fn serve_their_slots(session: &Session, progress: &MovesProgress) -> bool {
+    let Ok(Some(map)) = session.client.shard_map().await else { return false };
+    let serves = |(member, slots): (&carp::Member, usize)| {
+        progress.reports().any(|it| it.id == member.id && it.slots_serving == slots)
+    };
+    map.epoch().0 == progress.epoch && map.members().iter().zip(map.slot_counts()).all(serves)
+}
+
+/// What holds up the moves, as sentences.
+fn problems(progress: &MovesProgress) -> BTreeSet<String> {
+    let problem = |cluster: &ClusterProgress| match cluster {
+        ClusterProgress::Failed { id, error } => Some(format!("{id} does not answer: {error}")),
+        ClusterProgress::Answered(ClusterReport { id, problem, .. }) => {
+            problem.as_ref().map(|problem| format!("{id}: {problem}"))
+        }
+    };
+    progress.clusters.iter().filter_map(problem).collect()
+}
+
+fn summary(progress: &MovesProgress) -> String {
+    let MovesProgress { epoch, slots_left, slots_planned, .. } = progress;
+    let left = match slots_left {
+        0 => "no slot has to move".to_owned(),
+        _ => format!("{slots_left} of {slots_planned} slots still have to move"),
+    };
+    let limit = match progress.limit_bytes_per_s {
+        0 => "no speed limit".to_owned(),
+        limit => format!("limit {} per second", format_size(limit)),
+    };
+    let paused = if progress.paused { "; moves are paused" } else { "" };
+    format!("epoch {epoch}: {left}; {limit}{paused}")
+}
+
+fn cluster_table(progress: &MovesProgress) -> Table {
+    let mut table = Table::new(&["cluster", ">epoch", ">slots", ">keys", ">imported keys", "now"]);
+    for cluster in &progress.clusters {
+        let (id, numbers, now) = match cluster {
+            ClusterProgress::Failed { id, .. } => (id, [None; 4], "no answer".to_owned()),
+            ClusterProgress::Answered(it) => {
+                let numbers = [it.epoch, it.slots_serving as u64, it.keys, it.imported_keys];
+                let now = it.import.as_ref().map_or("idle".to_owned(), |import| {
+                    format!("{} slots from {}: {}", import.slots, import.from, import.state)
+                });
+                (&it.id, numbers.map(Some), now)
+            }
+        };
+        let numbers = numbers.map(|it| it.map_or("-".to_owned(), |number| number.to_string()));
+        table.row([id.to_string()].into_iter().chain(numbers).chain([now]));
+    }
+    table
+}

@@ -1,0 +1,173 @@
+//! Turns successive reports about the moves into a progress bar with the rate and the time left. It
+//! reads no clock and prints nothing.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use carp::MemberId;
+use kv_client::json::shard_map::MovesProgress;
+
+/// The rate is the average over about this time.
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// The length of the bar in characters. The whole line fits into 80 columns.
+const BAR_LENGTH: usize = 20;
+
+/// What has been observed so far. Times count from the start of the observation.
+#[derive(Default)]
+pub struct Meter {
+    /// The reports within [`WINDOW`], and the last one before it.
+    samples: VecDeque<Sample>,
+    /// The first report of the current plan, or the last one during a pause.
+    start: Sample,
+    slots_planned: usize,
+    is_paused: bool,
+    /// The last counter of imported bytes that each cluster has reported.
+    counters: BTreeMap<MemberId, u64>,
+    advanced_at: Duration,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    time: Duration,
+    slots_left: usize,
+    /// The bytes copied since the start of the observation.
+    bytes: u64,
+}
+
+impl Meter {
+    /// Takes the next report.
+    pub fn add(&mut self, time: Duration, progress: &MovesProgress) {
+        let last = self.samples.back().copied();
+        // Counters are compared per cluster, because any cluster may be missing from a report.
+        let mut bytes = last.map_or(0, |last| last.bytes);
+        for report in progress.reports() {
+            let counter = self.counters.entry(report.id.clone()).or_insert(report.imported_bytes);
+            bytes += report.imported_bytes.saturating_sub(*counter);
+            *counter = report.imported_bytes.max(*counter);
+        }
+        let sample = Sample { time, slots_left: progress.slots_left, bytes };
+        if last.is_none_or(|last| (last.slots_left, last.bytes) != (sample.slots_left, bytes)) {
+            self.advanced_at = time;
+        }
+        if progress.paused || last.is_none_or(|last| last.slots_left < sample.slots_left) {
+            self.start = sample;
+        }
+        (self.slots_planned, self.is_paused) = (progress.slots_planned, progress.paused);
+        self.samples.push_back(sample);
+        while self.samples.get(1).is_some_and(|second| second.time + WINDOW <= time) {
+            self.samples.pop_front();
+        }
+    }
+
+    /// When a slot or a byte last moved.
+    pub fn advanced_at(&self) -> Duration {
+        self.advanced_at
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// The progress bar.
+    pub fn line(&self) -> String {
+        let (first, last) = match (self.samples.front(), self.samples.back()) {
+            (Some(first), Some(last)) if last.slots_left != 0 => (first, last),
+            _ => return "waiting until every cluster has the shard map".to_owned(),
+        };
+        let planned = self.slots_planned.max(last.slots_left);
+        let done = planned - last.slots_left;
+        let bar = "#".repeat(BAR_LENGTH * done / planned);
+        let line = format!("[{bar:.<BAR_LENGTH$}] {done} of {planned} slots");
+        if self.is_paused {
+            return format!("{line}, paused");
+        }
+        if first.time == last.time {
+            return line;
+        }
+        let rate = (last.bytes - first.bytes) as f64 / (last.time - first.time).as_secs_f64();
+        let line = format!("{line}, {}/s", size(rate));
+        // Slots arrive in groups, so under a low limit the window may have seen none.
+        let since = [first, &self.start]
+            .into_iter()
+            .find(|since| self.start.time <= since.time && last.slots_left < since.slots_left);
+        let Some(since) = since else { return line };
+        let per_slot = (last.time - since.time) / (since.slots_left - last.slots_left) as u32;
+        format!("{line}, {} left", rounded(per_slot * last.slots_left as u32))
+    }
+
+    /// The beginning of the sentence that reports success; empty if no slot was seen to move.
+    pub fn total(&self, time: Duration) -> String {
+        match (self.start.slots_left, self.samples.back()) {
+            (1.., Some(last)) => format!(
+                "{} slots have moved ({} copied in {}); ",
+                self.slots_planned,
+                size(last.bytes as f64),
+                rounded(time)
+            ),
+            _ => String::new(),
+        }
+    }
+}
+
+fn size(bytes: f64) -> String {
+    match bytes / 1024.0 {
+        kib @ ..1024.0 => format!("{kib:.1} KiB"),
+        kib @ ..1_048_576.0 => format!("{:.1} MiB", kib / 1024.0),
+        kib => format!("{:.1} GiB", kib / 1_048_576.0),
+    }
+}
+
+fn rounded(time: Duration) -> String {
+    match time.as_secs_f64().ceil() as u64 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Adds a report with a plan of 1000 slots. Without `mib`, the destination does not answer.
+    fn add(meter: &mut Meter, seconds: u64, slots_left: usize, mib: Option<u64>, paused: bool) {
+        let cluster = mib.map_or(json!({ "id": "b", "error": "down" }), |mib| {
+            json!({
+                "id": "b", "epoch": 2, "slots_serving": 0, "keys": 0, "imported_keys": 0,
+                "imported_bytes": mib << 20, "import": null, "problem": null,
+            })
+        });
+        let progress = json!({
+            "epoch": 2, "paused": paused, "limit_bytes_per_s": 0, "slots_planned": 1000,
+            "slots_left": slots_left, "moves": [], "clusters": [cluster],
+        });
+        meter.add(Duration::from_secs(seconds), &serde_json::from_value(progress).unwrap());
+    }
+
+    #[test]
+    fn the_rate_and_the_time_left_come_from_successive_reports() {
+        let mut meter = Meter::default();
+        add(&mut meter, 0, 1000, Some(500), false);
+        assert_eq!(meter.line(), "[....................] 0 of 1000 slots");
+        add(&mut meter, 1, 1000, None, false);
+        assert_eq!(meter.advanced_at(), Duration::ZERO);
+        add(&mut meter, 2, 750, Some(508), false);
+        assert_eq!(meter.line(), "[#####...............] 250 of 1000 slots, 4.0 MiB/s, 6 s left");
+        add(&mut meter, 8, 0, Some(532), false);
+        let total = meter.total(Duration::from_secs(8));
+        assert_eq!(total, "1000 slots have moved (32.0 MiB copied in 8 s); ");
+    }
+
+    #[test]
+    fn a_pause_does_not_count_for_the_time_left() {
+        let mut meter = Meter::default();
+        add(&mut meter, 0, 1000, Some(0), false);
+        add(&mut meter, 600, 1000, Some(0), true);
+        assert_eq!(meter.line(), "[....................] 0 of 1000 slots, paused");
+        add(&mut meter, 605, 500, Some(10), false);
+        assert!(meter.line().ends_with(", 5 s left"), "{}", meter.line());
+    }
+}

@@ -1,0 +1,155 @@
+//! The JSON with which servers describe a planned change of the shard map, and the progress of the
+//! moves that follow from it.
+
+use carp::plan::compare_members;
+use carp::{MemberId, ShardMap};
+use serde::{Deserialize, Serialize};
+
+/// What a change of the shard map would do (`POST /carp/plan`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedChange {
+    /// The epoch of the map before the change; `None` if there is no map yet.
+    pub epoch: Option<u64>,
+    /// The epoch of the changed map.
+    pub epoch_after: u64,
+    /// The number of all slots.
+    pub slots: usize,
+    /// The number of slots that move.
+    pub moved: usize,
+    /// The members, including one that the change removes.
+    pub members: Vec<PlannedMember>,
+    /// Which member gives slots to which.
+    pub moves: Vec<PlannedMove>,
+}
+
+/// A member before a change, and after the moves of that change have ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMember {
+    /// Its name.
+    pub id: MemberId,
+    /// Its weight after the change.
+    pub weight: u32,
+    /// `active`, `draining` or `removed`.
+    pub state: String,
+    /// The number of slots that it owns now.
+    pub slots_before: usize,
+    /// The number of slots that it will own.
+    pub slots_after: usize,
+}
+
+/// Slots that have to move from one member to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMove {
+    /// The member that owns them.
+    pub from: MemberId,
+    /// The member that gets them.
+    pub to: MemberId,
+    /// The number of slots.
+    pub slots: usize,
+}
+
+/// How far the planned moves have got (`GET /carp/moves`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovesProgress {
+    /// The epoch of the map of the node that answers.
+    pub epoch: u64,
+    /// Whether copying is suspended.
+    pub paused: bool,
+    /// How many bytes each cluster may send in a second; 0 for no limit.
+    pub limit_bytes_per_s: u64,
+    /// The number of slots that the last change moves in total.
+    pub slots_planned: usize,
+    /// The number of slots that still have to move.
+    pub slots_left: usize,
+    /// Between which members those slots move.
+    pub moves: Vec<PlannedMove>,
+    /// What each member says about itself.
+    pub clusters: Vec<ClusterProgress>,
+}
+
+/// What one member says about itself, or why it says nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ClusterProgress {
+    /// The cluster has answered.
+    Answered(ClusterReport),
+    /// The cluster has not answered.
+    Failed {
+        /// Its name.
+        id: MemberId,
+        /// Why there is no answer.
+        error: String,
+    },
+}
+
+/// The slots and imports of one member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterReport {
+    /// Its name.
+    pub id: MemberId,
+    /// The epoch of its map.
+    pub epoch: u64,
+    /// The number of slots that it serves.
+    pub slots_serving: usize,
+    /// The number of its keys, including those that are moving.
+    pub keys: u64,
+    /// The number of keys that it has ever copied from other clusters.
+    pub imported_keys: u64,
+    /// The size of all that it has ever copied from other clusters.
+    pub imported_bytes: u64,
+    /// The move to this cluster that is in progress.
+    pub import: Option<OpenImport>,
+    /// Why its last move has failed, if it still waits for slots.
+    pub problem: Option<String>,
+}
+
+/// A move that is in progress, as its destination sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenImport {
+    /// The source.
+    pub from: MemberId,
+    /// The number of slots.
+    pub slots: usize,
+    /// `copying` or `ready`.
+    pub state: String,
+}
+
+impl PlannedChange {
+    /// Describes what happens if the map `after` replaces the map `before`.
+    pub fn between(before: Option<&ShardMap>, after: &ShardMap) -> PlannedChange {
+        let members = compare_members(before, after).into_iter().map(|it| PlannedMember {
+            id: it.id,
+            weight: it.weight,
+            state: it.state.to_owned(),
+            slots_before: it.slots_before,
+            slots_after: it.slots_after,
+        });
+        let moves = after.moves().into_iter();
+        let moves = moves.map(|it| PlannedMove { from: it.from, to: it.to, slots: it.slots.len() });
+        PlannedChange {
+            epoch: before.map(|map| map.epoch().0),
+            epoch_after: after.epoch().0,
+            slots: after.slots().count(),
+            moved: after.slots_left(),
+            members: members.collect(),
+            moves: moves.collect(),
+        }
+    }
+}
+
+impl MovesProgress {
+    /// The reports of the clusters that have answered.
+    pub fn reports(&self) -> impl Iterator<Item = &ClusterReport> {
+        self.clusters.iter().filter_map(|cluster| match cluster {
+            ClusterProgress::Answered(report) => Some(report),
+            ClusterProgress::Failed { .. } => None,
+        })
+    }
+
+    /// Whether no slot is left to move, and every cluster has confirmed that it has this map.
+    pub fn is_finished(&self) -> bool {
+        let is_idle =
+            |report: &&ClusterReport| report.epoch == self.epoch && report.import.is_none();
+        self.slots_left == 0 && self.reports().filter(is_idle).count() == self.clusters.len()
+    }
+}

@@ -1,0 +1,130 @@
+//! Splits the body of a watch into server-sent events. It does not interpret them.
+
+use bytes::{Buf, Bytes, BytesMut};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+
+use super::Ended;
+use crate::error::{Error, Problem};
+
+/// The size limit for one event, in bytes. An event that carries a value of the largest possible
+/// size exceeds this limit and cannot be received.
+const EVENT_BYTES_MAX: usize = 1 << 30;
+
+/// A server-sent event.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Message {
+    pub id: String,
+    pub kind: String,
+    pub data: String,
+}
+
+/// Splits a body into server-sent events.
+#[derive(Default)]
+pub(super) struct MessageReader {
+    buffer: BytesMut,
+    /// How many bytes at the start of `buffer` are known to contain no newline.
+    searched: usize,
+    message: Message,
+}
+
+impl MessageReader {
+    /// Reads the next event; `None` at the end of the body.
+    pub async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, Ended> {
+        loop {
+            if let Some(message) = self.take() {
+                return Ok(Some(message));
+            }
+            match body.frame().await {
+                None => return Ok(None),
+                Some(Err(error)) => return Err(Ended::Retry(error.to_string())),
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        self.push(&data)?;
+                    }
+                }
+            }
+        }
+    }
+
+    fn push(&mut self, data: &Bytes) -> Result<(), Ended> {
+        if EVENT_BYTES_MAX < self.buffer.len() + data.len() {
+            // Every server would send the same event again, so a retry cannot help.
+            return Err(Ended::Fatal(Error::TooLarge(Problem {
+                title: "an event is too large".to_owned(),
+                detail: "Read the keys again, and begin a new watch after that read.".to_owned(),
+                ..Problem::default()
+            })));
+        }
+        self.buffer.extend_from_slice(data);
+        Ok(())
+    }
+
+    /// The next event, if it is complete.
+    fn take(&mut self) -> Option<Message> {
+        while let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
+            let line = self.buffer.split_to(self.searched + end);
+            self.buffer.advance(1);
+            self.searched = 0;
+            let line = String::from_utf8_lossy(&line);
+            let line = line.trim_end_matches('\r');
+            if line.is_empty() {
+                let message = std::mem::take(&mut self.message);
+                // An empty line also follows a comment, which is not an event: skip it.
+                if message != Message::default() {
+                    return Some(message);
+                }
+                continue;
+            }
+            let (name, value) = line.split_once(':').unwrap_or((line, ""));
+            let value = value.strip_prefix(' ').unwrap_or(value);
+            match name {
+                "id" => value.clone_into(&mut self.message.id),
+                "event" => value.clone_into(&mut self.message.kind),
+                "data" if self.message.data.is_empty() => value.clone_into(&mut self.message.data),
+                "data" => {
+                    self.message.data.push('\n');
+                    self.message.data.push_str(value);
+                }
+                _ => {}
+            }
+        }
+        self.searched = self.buffer.len();
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_read_wherever_the_stream_is_cut() {
+        let text = ": hello\n\nid: 7.0\nevent: put\ndata: {\"a\":1}\n\n\
+                    event:x\r\ndata:1\r\ndata: 2\r\n\r\n";
+        let message = |id: &str, kind: &str, data: &str| Message {
+            id: id.to_owned(),
+            kind: kind.to_owned(),
+            data: data.to_owned(),
+        };
+        let expected = [message("7.0", "put", "{\"a\":1}"), message("", "x", "1\n2")];
+        for size in 1..text.len() {
+            let mut messages = MessageReader::default();
+            let mut found = Vec::new();
+            for part in text.as_bytes().chunks(size) {
+                messages.push(&Bytes::copy_from_slice(part)).unwrap();
+                found.extend(std::iter::from_fn(|| messages.take()));
+            }
+            assert_eq!(found, expected, "parts of {size} bytes");
+        }
+    }
+
+    /// Regression: a watch used to reconnect for ever, and to receive the same event each time.
+    #[test]
+    fn an_event_that_is_too_large_ends_the_watch() {
+        // These zeros are never read, so they take no real memory.
+        let data = Bytes::from(vec![0; EVENT_BYTES_MAX + 1]);
+        let ended = MessageReader::default().push(&data);
+        assert!(matches!(ended, Err(Ended::Fatal(Error::TooLarge(_)))), "{ended:?}");
+    }
+}

@@ -1,0 +1,430 @@
+//! Follows the changes of keys. A watch survives restarts and changes of the leader: it reconnects
+//! to any server of the cluster and continues after the last event that it has received.
+//!
+//! It also survives moves of slots. A watch of one key or one `{tag}` continues at the new owner. A
+//! watch of a range has a connection to each cluster, and opens one to each cluster that is added.
+
+mod messages;
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use carp::{Member, MemberId, Moved, ShardMap};
+use http_body_util::BodyExt;
+use hyper::StatusCode;
+use hyper::header::{HeaderName, HeaderValue};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Event, EventId};
+use kv_service::store::command::routing_key;
+use tokio::sync::mpsc;
+
+use self::messages::MessageReader;
+use crate::Client;
+use crate::classify::problem;
+use crate::error::Error;
+use crate::headers::{CLUSTER, REVISION};
+use crate::json::parse_event;
+use crate::pool::{Call, ExchangeError, Reply};
+use crate::retry::{backoff, random};
+use crate::route_cache::Servers;
+use crate::url::{ServerUrl, push_param};
+
+/// A server sends something at least every 15 seconds. A connection that is silent for this long is
+/// considered broken.
+const SILENCE_MAX: Duration = Duration::from_secs(40);
+
+/// The position from which a cluster is watched that was added during the watch.
+const BEFORE_FIRST_REVISION: &str = "0";
+
+static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+/// What to watch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WatchOptions {
+    /// The keys.
+    pub range: KeyRange,
+    /// Begin with the change at this position, or the first one after it; `None`: begin with the
+    /// next change. To miss nothing after a read, pass the revision of the read plus one. Use this
+    /// only for keys of a single cluster, because each cluster has its own revisions.
+    pub from: Option<EventId>,
+    /// Include the record before each change.
+    pub with_previous: bool,
+}
+
+/// A running watch. Dropping it ends it.
+#[derive(Debug)]
+pub struct Watcher {
+    events: mpsc::Receiver<Result<Event, Error>>,
+}
+
+impl Client {
+    /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
+    /// of them, the events of all clusters are merged; events are then ordered only within each
+    /// cluster. Even the events of one key can then arrive out of order while the key moves, but
+    /// their revisions always have the order of the changes.
+    pub async fn watch(&self, options: WatchOptions) -> Watcher {
+        // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
+        let (sender, events) = mpsc::channel(1);
+        let routes = &self.inner.routes;
+        let watch = |servers, part| ClusterWatch {
+            client: self.clone(),
+            options: options.clone(),
+            servers,
+            part,
+            resume_after: options.from.map(|first| id_before(first).to_string()),
+            has_received: false,
+            leaving: Leaving::default(),
+            events: sender.clone(),
+        };
+        if let Some(key) = routing_key(&options.range) {
+            self.is_sharded().await;
+            watch(routes.route(key).servers, Part::Slot { slot_epoch: 0 }).spawn();
+            return Watcher { events };
+        }
+        // A member that is found later counts as new, so the list of members must be up to date.
+        let deadline = Instant::now() + self.settings().timeout;
+        let knows_members =
+            self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
+        let part = Part::Range { cluster: None, knows_members, watched: Watched::default() };
+        let first = watch(routes.all_servers(), part);
+        match routes.members().as_slice() {
+            [] => first.spawn(),
+            members => first.watch_members(members, first.resume_after.as_deref()),
+        }
+        Watcher { events }
+    }
+}
+
+impl Watcher {
+    /// Waits for the next event.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if no server could be reached for as long as the timeout of the
+    /// client; the watch goes on trying. Any other error ends the watch of one cluster. After the
+    /// watches of all clusters have ended, `next` returns `None`. [`Error::Compacted`] says that
+    /// events may be missing. That includes a cluster that has left the shard map and has stopped
+    /// before the watch has reached its last event.
+    pub async fn next(&mut self) -> Option<Result<Event, Error>> {
+        self.events.recv().await
+    }
+}
+
+/// The part of a watch that one cluster serves.
+struct ClusterWatch {
+    client: Client,
+    options: WatchOptions,
+    servers: Arc<Servers>,
+    part: Part,
+    /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
+    /// event, the position just before the start of the watch.
+    resume_after: Option<String>,
+    /// Whether the current connection has delivered a message, even if only a progress report.
+    has_received: bool,
+    leaving: Leaving,
+    events: mpsc::Sender<Result<Event, Error>>,
+}
+
+/// Which keys a [`ClusterWatch`] follows.
+enum Part {
+    /// The keys of one slot, wherever that slot is.
+    Slot {
+        /// The slot epoch of the last redirect that was followed; 0 before the first one.
+        slot_epoch: u32,
+    },
+    /// The keys of a range that one cluster has.
+    Range {
+        /// The name of the cluster; `None` as long as it has no shard map.
+        cluster: Option<MemberId>,
+        /// False until a server has said whether there is a shard map.
+        knows_members: bool,
+        watched: Watched,
+    },
+}
+
+/// Shows whether a watch of a range has all events of a cluster that leaves the shard map.
+#[derive(Default)]
+struct Leaving {
+    /// Whether the cluster itself has said that it is no longer a member.
+    has_left: bool,
+    /// Whether a server has ended the watch since the cluster last said that it is a member. A
+    /// server does that only after it has sent all its events.
+    has_sent_all: bool,
+}
+
+/// The clusters that a watch of a range follows. All its parts share this set.
+#[derive(Clone, Default)]
+struct Watched(Arc<Mutex<HashSet<MemberId>>>);
+
+impl Watched {
+    fn lock(&self) -> MutexGuard<'_, HashSet<MemberId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Why a connection has ended.
+#[derive(Debug)]
+enum Ended {
+    /// Try the next server.
+    Retry(String),
+    /// The server says that another cluster owns the keys.
+    Moved(Moved),
+    /// Report the error to the receiver, and stop.
+    Fatal(Error),
+}
+
+impl ClusterWatch {
+    /// Runs the watch in the background, until it fails or the [`Watcher`] is dropped.
+    fn spawn(self) {
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = events.closed() => {}
+                () = self.run() => {}
+            }
+        });
+    }
+
+    async fn run(mut self) {
+        let timeout = self.client.settings().timeout;
+        let (mut attempt, mut failing_since) = (0, Instant::now());
+        loop {
+            let index = self.servers.index(attempt);
+            let server = self.servers.list()[index].clone();
+            let ended = self.follow(&server).await;
+            if std::mem::take(&mut self.has_received) {
+                self.servers.prefer(index);
+                (attempt, failing_since) = (0, Instant::now());
+            }
+            let error = match ended {
+                Ended::Moved(moved) if self.move_to(&moved) => {
+                    attempt = 0;
+                    continue;
+                }
+                // The server does not know yet that the slot has moved to its cluster.
+                Ended::Moved(moved) => {
+                    Error::Unavailable(format!("{server}: it names {} as the owner", moved.owner))
+                }
+                Ended::Fatal(error) => {
+                    let _ = self.events.send(Err(error)).await;
+                    return;
+                }
+                Ended::Retry(why) => Error::Unavailable(format!("{server}: {why}")),
+            };
+            attempt += 1;
+            // A removed cluster is given up only when it does not answer, because it may still have
+            // events that the watch has not received.
+            if attempt % self.servers.list().len() == 0 && 1 < attempt && !self.follow_map().await {
+                return;
+            }
+            if timeout < failing_since.elapsed() {
+                failing_since = Instant::now();
+                let _ = self.events.send(Err(error)).await;
+            }
+            let rounds = (attempt / self.servers.list().len()) as u32;
+            tokio::time::sleep(backoff(rounds, random())).await;
+        }
+    }
+
+    /// Receives events from one server until the connection ends.
+    async fn follow(&mut self, server: &ServerUrl) -> Ended {
+        let mut call = Call::get("/watch");
+        push_param(&mut call.target, "start", &self.options.range.start);
+        push_param(&mut call.target, "end", &self.options.range.end);
+        if self.options.with_previous {
+            push_param(&mut call.target, "prev", b"true");
+        }
+        if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
+            call.headers.insert(&LAST_EVENT_ID, id);
+        }
+        let deadline = Instant::now() + self.client.settings().timeout;
+        let (head, mut body) = match self.client.inner.pool.stream(server, &call, deadline).await {
+            Ok(response) => response.into_parts(),
+            Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
+                return Ended::Retry(why);
+            }
+        };
+        if head.status != StatusCode::OK {
+            let body = http_body_util::Limited::new(body, 1 << 20).collect().await;
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            return refused(&Reply { status: head.status, headers: head.headers, body });
+        }
+        if self.resume_after.is_none() {
+            let begin = head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
+            self.resume_after = begin.map(str::to_owned);
+        }
+        if let Err(why) = self.watch_new_members(server, deadline).await {
+            return Ended::Retry(why);
+        }
+        let mut messages = MessageReader::default();
+        loop {
+            let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
+                Ok(Ok(Some(message))) => message,
+                Ok(Ok(None)) => {
+                    self.leaving.has_sent_all = true;
+                    return Ended::Retry("the server ended the watch".to_owned());
+                }
+                Ok(Err(ended)) => return ended,
+                Err(_) => return Ended::Retry("nothing was received for too long".to_owned()),
+            };
+            self.has_received = true;
+            match &*message.kind {
+                "put" | "delete" => {
+                    let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
+                        let why = "an event that cannot be read".to_owned();
+                        return Ended::Fatal(Error::InvalidAnswer(why));
+                    };
+                    let _ = self.events.send(Ok(event)).await;
+                }
+                "compacted" => {
+                    return Ended::Fatal(Error::Compacted);
+                }
+                _ => {}
+            }
+            if !message.id.is_empty() {
+                self.resume_after = Some(message.id);
+            }
+            if message.kind == "moved" {
+                return moved(message.data.as_bytes());
+            }
+        }
+    }
+
+    /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
+    fn move_to(&mut self, moved: &Moved) -> bool {
+        let Part::Slot { slot_epoch } = &mut self.part else { return false };
+        let servers = Servers::at(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
+        let Some(servers) = servers else { return false };
+        (*slot_epoch, self.servers) = (moved.slot_epoch, Arc::new(servers));
+        true
+    }
+
+    /// Looks into the newest shard map after no server of the cluster has answered. Returns false
+    /// if the cluster has left the map, and nothing remains to be watched in its place.
+    async fn follow_map(&mut self) -> bool {
+        let settings = self.client.settings();
+        if !settings.use_shard_map {
+            return true;
+        }
+        self.client.fetch_map(Instant::now() + settings.timeout).await;
+        let routes = &self.client.inner.routes;
+        let members = routes.members();
+        match (&self.part, routing_key(&self.options.range)) {
+            _ if members.is_empty() => {}
+            (Part::Range { cluster: Some(cluster), watched, .. }, _) => {
+                self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
+                let Some(member) = members.iter().find(|member| member.id == *cluster) else {
+                    watched.lock().remove(cluster);
+                    if !(self.leaving.has_left && self.leaving.has_sent_all) {
+                        let _ = self.events.send(Err(Error::Compacted)).await;
+                    }
+                    return false;
+                };
+                if let Some(servers) = Servers::at(&member.urls) {
+                    self.servers = Arc::new(servers);
+                }
+            }
+            // As long as the cluster is a member, the watch waits for it even if the slot has left,
+            // because only that cluster has the changes up to the move.
+            (Part::Slot { .. }, Some(key))
+                if !members.iter().any(|member| self.servers.are_at(&member.urls)) =>
+            {
+                self.servers = routes.route(key).servers;
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Extends a watch of a range to all members in the map of this server. A server ends such a
+    /// watch when its members change, so none is missed if this is called after each connect.
+    async fn watch_new_members(
+        &mut self,
+        server: &ServerUrl,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let Part::Range { cluster, knows_members, watched } = &mut self.part else { return Ok(()) };
+        if !self.client.settings().use_shard_map {
+            return Ok(());
+        }
+        let reply = match self.client.exchange(server, &Call::get("/carp"), deadline).await {
+            Ok(reply) if reply.status.is_server_error() => return Err(problem(&reply).to_string()),
+            Ok(reply) => reply,
+            Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
+                return Err(why);
+            }
+        };
+        let resume_after = match std::mem::replace(knows_members, true) {
+            true => Some(BEFORE_FIRST_REVISION.to_owned()),
+            false => self.options.from.map(|first| id_before(first).to_string()),
+        };
+        let Ok(map) = ShardMap::from_json(&reply.body) else { return Ok(()) };
+        if cluster.is_none() {
+            *cluster = reply.header(&CLUSTER).and_then(MemberId::new);
+            watched.lock().extend(cluster.clone());
+            // The servers that the client was given may belong to several clusters.
+            let member = cluster.as_ref().and_then(|cluster| map.member(cluster));
+            if let Some(servers) = member.and_then(|member| Servers::at(&member.urls)) {
+                self.servers = Arc::new(servers);
+            }
+        }
+        self.leaving.has_left = cluster.as_ref().is_some_and(|it| map.member(it).is_none());
+        self.leaving.has_sent_all &= self.leaving.has_left;
+        // The client keeps its own map if that is newer.
+        let routes = &self.client.inner.routes;
+        let _ = routes.update(map);
+        self.watch_members(&routes.members(), resume_after.as_deref());
+        Ok(())
+    }
+
+    /// Begins to watch the range in each of these members that is not watched yet.
+    fn watch_members(&self, members: &[Member], resume_after: Option<&str>) {
+        let Part::Range { watched, .. } = &self.part else { return };
+        for member in members {
+            let Some(servers) = Servers::at(&member.urls) else { continue };
+            if watched.lock().insert(member.id.clone()) {
+                let watch = ClusterWatch {
+                    client: self.client.clone(),
+                    options: self.options.clone(),
+                    servers: Arc::new(servers),
+                    part: Part::Range {
+                        cluster: Some(member.id.clone()),
+                        knows_members: true,
+                        watched: watched.clone(),
+                    },
+                    resume_after: resume_after.map(str::to_owned),
+                    has_received: false,
+                    leaving: Leaving::default(),
+                    events: self.events.clone(),
+                };
+                watch.spawn();
+            }
+        }
+    }
+}
+
+/// The position right before this one.
+fn id_before(first: EventId) -> EventId {
+    match first.number.checked_sub(1) {
+        Some(number) => EventId { number, ..first },
+        None => EventId { revision: first.revision.saturating_sub(1), number: u32::MAX },
+    }
+}
+
+fn moved(redirect: &[u8]) -> Ended {
+    match Moved::from_json(redirect) {
+        Some(moved) => Ended::Moved(moved),
+        None => Ended::Fatal(Error::InvalidAnswer("a redirect that cannot be read".to_owned())),
+    }
+}
+
+fn refused(reply: &Reply) -> Ended {
+    let problem = problem(reply);
+    match reply.status.as_u16() {
+        410 => Ended::Fatal(Error::Compacted),
+        401 | 403 => Ended::Fatal(Error::Denied(problem)),
+        421 => moved(&reply.body),
+        400..=499 => Ended::Fatal(Error::InvalidRequest(problem)),
+        _ => Ended::Retry(problem.to_string()),
+    }
+}

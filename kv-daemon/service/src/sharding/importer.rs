@@ -1,0 +1,331 @@
+//! Drives the moves of slots to this cluster, one after the other, without IO. The leader calls
+//! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
+//!
+//! The next step follows from the store and from the last answer of the source. The importer itself
+//! remembers only how fast it has been going. So a new leader continues where the old one stopped,
+//! and an old leader that has not noticed its loss only proposes steps that have no effect.
+//!
+//! ```text
+//!  destination's log      asks the source         source's log
+//!  Import
+//!                         Export(Begin)   ----->  notes the keys that change
+//!  Stage, Stage ...  <--  Piece, Piece ...
+//!                         Export(Freeze)  ----->  writes wait          -.
+//!  Stage (ready)     <--  Piece                                         |  the pause
+//!                         Export(Release) ----->  the slots are gone    |
+//!  Activate          <--  "released"                                   -'
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::moves::{ExportState, Import, MoveId};
+use carp::{Member, Ownership, ShardMap};
+use raft_core::types::Time;
+
+use super::{ShardAnswer, ShardRequest};
+use crate::store::Store;
+use crate::store::moves::{Cursor, ExportStep, ImportProblem, MoveCommand};
+
+/// How long to wait when there is nothing to do, or after a request or proposal has failed.
+const IDLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long to wait after a move has failed, before the next one begins.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Slots are frozen only if a piece was committed within this time.
+/// That shows that this cluster works, and that few changes are left to send.
+const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// After this many pieces with changes, the slots are frozen although the source has more to send.
+/// Otherwise a move would never end if its keys change faster than they are copied. If the rest
+/// takes too long, the source cancels the move.
+const CHANGE_PIECES_MAX: u32 = 200;
+
+/// Under a speed limit, a source is busy with pieces for at most one part in this many of the time.
+/// So copying slows down when the clusters have much else to do, and pieces take longer.
+const TIME_PARTS: u32 = 4;
+
+/// A piece that took longer counts as this long when the rest after it is computed. Such a piece has
+/// probably waited for an election, and not for a busy cluster.
+const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// The sizes of the parts in which slots move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sizes {
+    /// How many slots move together. With more, more keys wait at the same time in the last steps.
+    /// With fewer, moves take longer, because each one visits all keys of the source.
+    pub slots_per_move: usize,
+    /// About how large a piece is, in bytes. Other writes wait while a piece is applied.
+    pub piece_bytes: u32,
+}
+
+impl Default for Sizes {
+    fn default() -> Sizes {
+        Sizes { slots_per_move: 256, piece_bytes: 256 << 10 }
+    }
+}
+
+/// What the leader has to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Propose this command, and wait until it is applied. Result: [`Input::Done`],
+    /// [`Input::Failed`] or [`Input::Refused`].
+    Propose(Bytes),
+    /// Send a request to any node of this cluster. Result: [`Input::Answered`] or
+    /// [`Input::Failed`].
+    Ask(Member, ShardRequest),
+    /// Wait for this long. Result: [`Input::Done`].
+    Wait(Duration),
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// The command was applied, or the wait is over. Also the input of the first call.
+    Done,
+    /// The other cluster has answered.
+    Answered(ShardAnswer),
+    /// The step has failed, or its result is unknown.
+    Failed,
+    /// This cluster cannot take the command, and trying again would not help.
+    Refused(ImportProblem),
+}
+
+/// Decides the next step of the moves to this cluster.
+#[derive(Debug, Default)]
+pub struct Importer {
+    sizes: Sizes,
+    /// The move that the last step belonged to, and what that step was.
+    last: Option<(MoveId, LastStep)>,
+    /// When the source was last asked for anything.
+    asked_at: Time,
+    /// When the last piece was committed.
+    staged_at: Option<Time>,
+    /// How many pieces with changes were asked for since the move began or was last frozen.
+    change_pieces: u32,
+    /// When the source was asked to freeze the slots of the open move.
+    frozen_at: Option<Time>,
+    /// See [`Importer::take_pause`].
+    pause: Option<Duration>,
+    /// The number of failed moves in the store when it was last looked at.
+    failures: u64,
+    /// How many bytes were fetched beyond the speed limit, at which time.
+    debt: (u64, Time),
+}
+
+/// The steps after which an input has a special meaning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastStep {
+    Stage,
+    Release,
+    Activate,
+    Other,
+}
+
+impl Importer {
+    /// An importer for a node that has become the leader.
+    pub fn new(sizes: Sizes) -> Importer {
+        Importer { sizes, ..Importer::default() }
+    }
+
+    /// Takes the result of the last step and returns the next one. `store` is the current state of
+    /// this node.
+    pub fn step(&mut self, now: Time, store: &Store, input: Input) -> Step {
+        let step = self.next_step(now, store, input);
+        if let Step::Ask(..) = step {
+            self.asked_at = now;
+        }
+        step
+    }
+
+    fn next_step(&mut self, now: Time, store: &Store, input: Input) -> Step {
+        let last = self.last.take();
+        if let Some((_, LastStep::Activate)) = last {
+            self.pause = self.frozen_at.filter(|_| input == Input::Done).map(|at| now.since(at));
+        }
+        if let (Some((_, LastStep::Stage)), Input::Done) = (&last, &input) {
+            self.staged_at = Some(now);
+        }
+        let Some(ownership) = store.ownership() else { return Step::Wait(IDLE_PAUSE) };
+        let Some(import) = ownership.import() else {
+            return self.begin(ownership, store, input);
+        };
+        // The result of a step of an earlier move says nothing about this move.
+        let (input, last) = match last {
+            Some((id, last)) if id == import.id => (input, last),
+            _ => (Input::Done, LastStep::Other),
+        };
+        self.last = Some((import.id.clone(), LastStep::Other));
+        let discard = |problem| propose(MoveCommand::Discard(import.id.clone(), problem));
+        match input {
+            Input::Done if import.is_ready() => {
+                self.last = Some((import.id.clone(), LastStep::Release));
+                ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Release))
+            }
+            Input::Done => self.copy(now, ownership, store, import),
+            Input::Answered(ShardAnswer::Export(state)) => {
+                self.follow_source(ownership, store, import, state)
+            }
+            Input::Answered(ShardAnswer::Piece(piece)) => {
+                self.pay_debt(now, speed_limit(ownership.shard_map(), import));
+                self.debt.0 += piece.len() as u64;
+                self.last = Some((import.id.clone(), LastStep::Stage));
+                propose(MoveCommand::Stage(import.id.clone(), piece))
+            }
+            // The source may have lost its quorum after it released the slots. Any of its nodes
+            // that has applied the release can still say so.
+            Input::Failed if last == LastStep::Release => {
+                ask(ownership, import, ShardRequest::Outcome)
+            }
+            Input::Refused(problem) if !import.is_ready() => discard(problem),
+            Input::Failed | Input::Refused(_) | Input::Answered(ShardAnswer::Report(_)) => {
+                Step::Wait(IDLE_PAUSE)
+            }
+        }
+    }
+
+    /// If the last step has completed a move: at most how long writes to its slots had to wait.
+    pub fn take_pause(&mut self) -> Option<Duration> {
+        self.pause.take()
+    }
+
+    /// Begins the next move, if there is one.
+    fn begin(&mut self, ownership: &Ownership, store: &Store, input: Input) -> Step {
+        (self.frozen_at, self.change_pieces) = (None, 0);
+        let totals = store.import_totals();
+        if std::mem::replace(&mut self.failures, totals.failed) != totals.failed
+            && totals.problem.is_some()
+        {
+            return Step::Wait(FAILURE_PAUSE);
+        }
+        let may_begin = input == Input::Done && !ownership.shard_map().pace().paused;
+        match ownership.next_import(self.sizes.slots_per_move).filter(|_| may_begin) {
+            Some((id, slots)) => propose(MoveCommand::Import(id, slots)),
+            None => Step::Wait(IDLE_PAUSE),
+        }
+    }
+
+    /// The next step of an import that has not got all data yet.
+    fn copy(&mut self, now: Time, ownership: &Ownership, store: &Store, import: &Import) -> Step {
+        let (map, progress) = (ownership.shard_map(), store.import_progress());
+        let is_recent = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
+        if is_recent && (progress.is_up_to_date || CHANGE_PIECES_MAX <= self.change_pieces) {
+            self.change_pieces = 0;
+            self.frozen_at.get_or_insert(now);
+            return ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Freeze));
+        }
+        // Changes are fetched without waiting, or the import might never catch up with them. Their
+        // bytes count towards the speed limit of the next move.
+        if progress.next.has_all_keys() {
+            self.change_pieces = self.change_pieces.saturating_add(1);
+        } else {
+            let wait = self.pay_debt(now, speed_limit(map, import));
+            let wait = wait.max(self.rest_after_piece(now, map, import));
+            if map.pace().paused || !wait.is_zero() {
+                return Step::Wait(if map.pace().paused {
+                    IDLE_PAUSE
+                } else {
+                    wait.min(IDLE_PAUSE)
+                });
+            }
+        }
+        if progress.next == Cursor::default() {
+            let begin = ExportStep::Begin { slots: import.slots.clone(), epoch: map.epoch() };
+            return ask(ownership, import, |id| ShardRequest::Export(id, begin));
+        }
+        self.ask_for_piece(ownership, import, progress.next)
+    }
+
+    /// The next step after the source has said how far the move has got.
+    fn follow_source(
+        &mut self,
+        ownership: &Ownership,
+        store: &Store,
+        import: &Import,
+        state: Option<ExportState>,
+    ) -> Step {
+        let (id, next) = (import.id.clone(), store.import_progress().next);
+        let cancelled =
+            |id, reason| propose(MoveCommand::Discard(id, ImportProblem::Cancelled(reason)));
+        match (state, import.is_ready()) {
+            (Some(ExportState::Released { revision }), true) => {
+                self.last = Some((id.clone(), LastStep::Activate));
+                propose(MoveCommand::Activate(id, revision))
+            }
+            (Some(ExportState::Cancelled(reason)), _) => cancelled(id, reason),
+            (Some(ExportState::Exporting | ExportState::Frozen), false) => {
+                self.ask_for_piece(ownership, import, next)
+            }
+            // The answer is from a node that lags behind.
+            (Some(ExportState::Exporting | ExportState::Frozen) | None, true) => {
+                Step::Wait(IDLE_PAUSE)
+            }
+            // The source does not have the shard map with this move yet.
+            (None, false) if next == Cursor::default() => Step::Wait(IDLE_PAUSE),
+            // One of the two clusters was restored from a backup, and this import is of no use. Or
+            // a newer leader has made it ready. Then the command does nothing, because a ready
+            // import is discarded only after the source has cancelled it.
+            (Some(ExportState::Released { .. }) | None, false) => {
+                propose(MoveCommand::Discard(id, ImportProblem::Corrupt))
+            }
+        }
+    }
+
+    fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
+        // Under a low limit, pieces are smaller, so that each second has several of them.
+        let limit = speed_limit(ownership.shard_map(), import).filter(|_| !from.has_all_keys());
+        let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
+        let bytes_max = self.sizes.piece_bytes.min(tenth);
+        ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
+    }
+
+    /// How long the importer still has to rest after the last piece; see [`TIME_PARTS`].
+    fn rest_after_piece(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
+        let is_limited = map.pace().limit_bytes_per_s != 0;
+        let Some(staged_at) = self.staged_at.filter(|_| is_limited) else { return Duration::ZERO };
+        let piece_time = staged_at.since(self.asked_at).min(PIECE_TIME_MAX);
+        (staged_at + piece_time * (TIME_PARTS * destinations(map, import) - 1)).since(now)
+    }
+
+    /// Subtracts what the speed limit has allowed since the last call. Returns how long it takes
+    /// until nothing is left.
+    fn pay_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
+        let Some(bytes_per_s) = bytes_per_s.map(u128::from) else {
+            self.debt = (0, now);
+            return Duration::ZERO;
+        };
+        let (bytes, since) = self.debt;
+        let allowed = now.since(since).as_micros() * bytes_per_s / 1_000_000;
+        let left = u128::from(bytes).saturating_sub(allowed);
+        self.debt = (left as u64, now);
+        Duration::from_micros((left * 1_000_000).div_ceil(bytes_per_s) as u64)
+    }
+}
+
+/// How many bytes this cluster may fetch from the source in a second: its share among all clusters
+/// that import from there. `None` if there is no limit.
+fn speed_limit(map: &ShardMap, import: &Import) -> Option<u64> {
+    let limit = Some(map.pace().limit_bytes_per_s).filter(|limit| *limit != 0)?;
+    // Waits are so short that a lower limit would be rounded down to nothing.
+    Some((limit / u64::from(destinations(map, import))).max(100))
+}
+
+/// How many clusters import from the source of this import; at least 1.
+fn destinations(map: &ShardMap, import: &Import) -> u32 {
+    map.moves().iter().filter(|it| it.from == import.id.from).count().max(1) as u32
+}
+
+fn propose(command: MoveCommand) -> Step {
+    Step::Propose(command.encode())
+}
+
+fn ask(
+    ownership: &Ownership,
+    import: &Import,
+    request: impl FnOnce(MoveId) -> ShardRequest,
+) -> Step {
+    let source = ownership.shard_map().member(&import.id.from);
+    let source = source.expect("an import ends when its source is no longer a member");
+    Step::Ask(source.clone(), request(import.id.clone()))
+}

@@ -1,0 +1,163 @@
+//! What the leader of a cluster does about the other clusters of its shard map, without IO:
+//!
+//! - It asks them for a [`Report`] from time to time, and follows the newest map
+//!   ([`Report::next_map`]). The leader of the coordinator also publishes the slots that have
+//!   moved.
+//! - Its [`importer::Importer`] fetches the slots that the map plans to move to this cluster.
+//!
+//! A cluster acts only on what another cluster says about itself. No third party passes on a
+//! message of a move, so a move ends even if the coordinator is down.
+
+pub mod importer;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::moves::{ExportState, Import, MoveId};
+use carp::{Epoch, MemberId, Ownership, ShardMap, Slot};
+use serde::{Deserialize, Serialize};
+
+use crate::request::{ReadLevel, Reason, Request};
+use crate::store::Store;
+use crate::store::moves::{Cursor, ExportStep, ImportTotals};
+
+/// A node that has not heard from its leader for this long gives no report, so that the other
+/// cluster asks a node with newer information.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// The largest piece that a destination can ask for, unless a single value is larger.
+const PIECE_BYTES_MAX: u32 = 4 << 20;
+
+/// A request of one cluster to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShardRequest {
+    /// Asks for a [`Report`]. Any node that has a leader answers from its own store.
+    Report {
+        /// The report includes the map only if it is newer than this epoch.
+        known: Epoch,
+    },
+    /// Asks the source of a move to take a step. The answer is [`ShardAnswer::Export`].
+    Export(MoveId, ExportStep),
+    /// Asks the source of a move for a piece of the data. If the move is not open, the answer is
+    /// [`ShardAnswer::Export`].
+    Piece {
+        /// The move.
+        id: MoveId,
+        /// Where the piece begins.
+        from: Cursor,
+        /// About how large the piece may be.
+        bytes_max: u32,
+    },
+    /// Asks how a move has ended. Even a node without a leader answers, because the result is
+    /// final. The answer is [`ShardAnswer::Export`].
+    Outcome(MoveId),
+}
+
+/// The answer to a [`ShardRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShardAnswer {
+    /// `None` if the cluster has no shard map.
+    Report(Option<Box<Report>>),
+    /// How far the move has got at its source; `None` if the source does not know it.
+    Export(Option<ExportState>),
+    /// A piece for [`MoveCommand::Stage`](crate::store::moves::MoveCommand::Stage).
+    Piece(Bytes),
+}
+
+/// What a cluster says about its slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The name of the cluster.
+    pub cluster: MemberId,
+    /// The epoch of its shard map.
+    pub epoch: Epoch,
+    /// Its shard map as JSON, if the caller does not have it yet.
+    pub map: Option<Bytes>,
+    /// See [`Ownership::gained`].
+    pub gained: Vec<(Slot, u32)>,
+    /// The number of slots that it serves.
+    pub slots_serving: u64,
+    /// The number of its keys, including those that are moving.
+    pub keys: u64,
+    /// Its open import.
+    pub import: Option<Import>,
+    /// What it has imported so far.
+    pub imported: ImportTotals,
+}
+
+impl From<ShardRequest> for Request {
+    fn from(request: ShardRequest) -> Request {
+        Request::Shard(Box::new(request))
+    }
+}
+
+impl ShardRequest {
+    pub(crate) fn read_level(&self) -> ReadLevel {
+        match self {
+            ShardRequest::Report { .. } => ReadLevel::Stale { max_stale: Some(REPORT_AGE_MAX) },
+            ShardRequest::Outcome(_) => ReadLevel::Stale { max_stale: None },
+            ShardRequest::Export(..) | ShardRequest::Piece { .. } => ReadLevel::Linearizable,
+        }
+    }
+
+    /// Answers a request that only reads. Reading a piece may visit all keys.
+    ///
+    /// # Errors
+    /// The request is a write.
+    pub fn read(&self, store: &Store) -> Result<ShardAnswer, Reason> {
+        Ok(match self {
+            ShardRequest::Report { known } => ShardAnswer::Report(Report::of(store, *known)),
+            ShardRequest::Piece { id, from, bytes_max } => {
+                let piece = store.read_piece(id, from, PIECE_BYTES_MAX.min(*bytes_max) as usize);
+                piece
+                    .map_or_else(|| ShardAnswer::Export(store.export_state(id)), ShardAnswer::Piece)
+            }
+            ShardRequest::Outcome(id) => ShardAnswer::Export(store.export_state(id)),
+            ShardRequest::Export(..) => return Err(Reason::invalid("this request is a write")),
+        })
+    }
+}
+
+impl Report {
+    fn of(store: &Store, known: Epoch) -> Option<Box<Report>> {
+        let ownership = store.ownership()?;
+        let map = ownership.shard_map();
+        Some(Box::new(Report {
+            cluster: ownership.cluster().clone(),
+            epoch: map.epoch(),
+            map: (known < map.epoch()).then(|| map.to_json().into()),
+            gained: ownership.gained(),
+            slots_serving: ownership.slots_serving() as u64,
+            keys: store.key_count(),
+            import: ownership.import().cloned(),
+            imported: store.import_totals().clone(),
+        }))
+    }
+
+    /// The map in the report, if it has a valid one.
+    pub fn shard_map(&self) -> Option<ShardMap> {
+        ShardMap::from_json(self.map.as_ref()?).ok()
+    }
+
+    /// The map that a cluster should propose to its log after it has got these reports of other
+    /// members: the newest of their maps or, if it is the coordinator, its own map with the slots
+    /// that have moved. `None` if its map is up to date.
+    pub fn next_map(ownership: &Ownership, reports: &[Report]) -> Option<ShardMap> {
+        let ours = ownership.shard_map();
+        let with_map = reports.iter().filter(|it| it.map.is_some() && ours.epoch() < it.epoch);
+        if let Some(newest) = with_map.max_by_key(|report| report.epoch) {
+            return newest.shard_map();
+        }
+        if ours.coordinator().id != *ownership.cluster() {
+            return None;
+        }
+        // Publish the slots of one cluster at a time, so that the epoch rises by one. Then the log
+        // refuses this map if another one was made from the same epoch.
+        let own = (ownership.cluster(), &ownership.gained());
+        let gained = reports.iter().map(|report| (&report.cluster, &report.gained)).chain([own]);
+        gained.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {
+            let mut next = ours.clone();
+            next.publish(cluster, slots).then_some(next)
+        })
+    }
+}

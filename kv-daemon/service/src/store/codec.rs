@@ -1,0 +1,50 @@
+//! Encodes the parts of the store that have no byte format of their own: leases, kept answers, and
+//! moves of slots. The format is bincode with integers of variable length, so the order of fields
+//! and variants is part of it.
+
+use bincode::config::{Configuration, LittleEndian, Varint};
+use bincode::serde::decode_from_slice;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The maximum length of an encoded value. The store's limits keep values far shorter: 256 MiB for
+/// leases, and 256 MiB for answers plus one answer with a value of up to 1 GiB.
+pub(crate) const BYTES_MAX: usize = 3 << 30;
+
+const FORMAT: Configuration<LittleEndian, Varint> = bincode::config::standard();
+
+/// Appends the encoding of a value.
+pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
+    let length = bincode::serde::encode_into_std_write(value, out, FORMAT);
+    let length = length.expect("numbers, bytes and lists can be encoded");
+    assert!(length <= BYTES_MAX, "a part of the store takes more than 3 GiB");
+}
+
+/// Decodes a value that takes exactly these bytes. The error says what is wrong with them.
+///
+/// bincode allocates memory for a length prefix before it checks that the bytes exist, up to a
+/// limit that must be a compile-time constant. Shorter inputs get lower limits, so that a corrupt
+/// length does not exhaust the memory.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    /// bincode charges 8 bytes against the limit for each number, even one encoded in a single
+    /// byte.
+    const fn limit(encoded: usize) -> usize {
+        8 * encoded
+    }
+    const TINY: usize = 128 << 10;
+    const SHORT: usize = 4 << 20;
+    const LONG: usize = 128 << 20;
+    let decoded = if bytes.len() <= TINY {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(TINY) }>())
+    } else if bytes.len() <= SHORT {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(SHORT) }>())
+    } else if bytes.len() <= LONG {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(LONG) }>())
+    } else {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(BYTES_MAX) }>())
+    };
+    match decoded.map_err(|why| why.to_string())? {
+        (value, length) if length == bytes.len() => Ok(value),
+        (_, length) => Err(format!("{} bytes after the end", bytes.len() - length)),
+    }
+}

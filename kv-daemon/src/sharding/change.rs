@@ -1,0 +1,306 @@
+//! Changes the shard map at the request of an operator.
+//!
+//! Any node can do this. It fetches the newest map, makes the next one from it, and sends that to
+//! the coordinator. The coordinator's log accepts only one map for each epoch, so if another change
+//! came first, the node starts over. The slots then move by themselves ([`super::import`]).
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use carp::{Change, Epoch, Member, MemberId, Pace, ShardMap};
+use futures_util::future::join_all;
+
+use super::clusters;
+use crate::node::{KvNode, Serving};
+use kv_service::call::LEADER_WAIT_MAX;
+use kv_service::request::{Failure, Outcome, Reason, Request};
+use kv_service::sharding::Report;
+
+/// The name of a cluster that was started without `--cluster-name`, when a second one is added.
+const FIRST_CLUSTER: &str = "cluster-1";
+
+/// How long each of the other clusters may take to install a new map. One that takes longer gets
+/// the map later, from a report.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The pause before a cluster is asked for a report again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// What an operator wants to change.
+#[derive(Clone, Debug)]
+pub enum MapChange {
+    Members(Change),
+    /// Remove a member that is lost for good, together with its keys.
+    Forget(MemberId),
+    Cancel,
+    Pause(bool),
+    /// The speed limit in bytes per second; 0 for none.
+    Limit(u64),
+    /// Take the members and the targets from this JSON.
+    Replace(Bytes),
+}
+
+/// A change that was made.
+pub struct Changed {
+    pub map: ShardMap,
+    /// False if the map was already as it was asked for.
+    pub is_new: bool,
+}
+
+impl MapChange {
+    /// The map after the change. The error says why the change cannot be made.
+    fn apply(self, mut map: ShardMap) -> Result<ShardMap, String> {
+        match self {
+            MapChange::Members(change) => {
+                map.plan(change)
+                    .and_then(|plan| map.start_plan(&plan))
+                    .map_err(|it| it.to_string())?;
+            }
+            MapChange::Forget(id) => map.forget(&id).map_err(|it| it.to_string())?,
+            MapChange::Cancel => map.cancel_moves(),
+            MapChange::Pause(paused) => map.set_pace(Pace { paused, ..map.pace() }),
+            MapChange::Limit(limit_bytes_per_s) => {
+                map.set_pace(Pace { limit_bytes_per_s, ..map.pace() })
+            }
+            MapChange::Replace(text) => {
+                let newer = map.update_from_json(&text).map_err(|it| it.to_string())?;
+                // The coordinator would accept any higher epoch, even if that undid another change.
+                let (ours, theirs) = (map.epoch().0, newer.epoch().0);
+                if ours.saturating_add(1) < theirs {
+                    return Err(format!(
+                        "the shard map has epoch {ours}, so the next one needs epoch {}, not {theirs}",
+                        ours + 1
+                    ));
+                }
+                map.replace(newer).map_err(|it| it.to_string())?;
+            }
+        }
+        Ok(map)
+    }
+}
+
+/// The map that a cluster without one gets when a second cluster is added: it owns every slot.
+pub fn first_map(node: &KvNode, serving: &Serving) -> Result<ShardMap, Failure> {
+    let name = node.cluster_name().or_else(|| MemberId::new(FIRST_CLUSTER));
+    let status = serving.handle.status();
+    let urls = status.core.membership.members().map(|(_, member)| node.tls.url(&member.address));
+    let urls = urls.take(carp::shard_map::URLS_MAX).collect();
+    let me = Member::new(name.expect("the default name is valid"), urls);
+    ShardMap::new("kv", me).map_err(|error| refused(error.to_string()))
+}
+
+/// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
+pub async fn change_map(
+    node: &KvNode,
+    serving: &Serving,
+    change: MapChange,
+    deadline: Instant,
+) -> Result<Changed, Failure> {
+    let mut current = match serving.store.ownership() {
+        Some(ownership) => {
+            // A copy of a cluster would make a second map for the next epoch.
+            if let Some(me) = ownership.shard_map().member(ownership.cluster())
+                && clusters::raft_cluster_at(node, me).await.is_some_and(|it| it != serving.cluster)
+            {
+                clusters::check_own_urls(node, me).await.map_err(refused)?;
+            }
+            newest_map(node, ownership.shard_map().clone()).await
+        }
+        None => {
+            let first = first_map(node, serving)?;
+            // Check first, so that a change that is not possible leaves the cluster without a map.
+            let next = change.clone().apply(first.clone()).map_err(refused)?;
+            for member in &next.members()[1..] {
+                report_of_new(node, member, first.epoch()).await?;
+            }
+            let request = Request::SetMap {
+                cluster: first.coordinator().id.clone(),
+                text: first.to_json().into(),
+            };
+            node.ask(request, deadline, Default::default()).await?;
+            first
+        }
+    };
+    loop {
+        let failure = match try_change(node, &current, &change, deadline).await {
+            Ok(map) => return Ok(Changed { is_new: map != current, map }),
+            Err(failure) => failure,
+        };
+        let newest = newest_map(node, current.clone()).await;
+        let may_retry = failure.outcome != Some(Outcome::Unknown) && Instant::now() < deadline;
+        if newest == current || !may_retry {
+            return Err(failure);
+        }
+        current = newest;
+    }
+}
+
+/// The newest map that any member of `known` reports.
+async fn newest_map(node: &KvNode, known: ShardMap) -> ShardMap {
+    let reports = clusters::reports(node, known.members(), known.epoch()).await;
+    newest_of(known, reports.iter().flatten())
+}
+
+/// The newest of `known` and the maps in these reports.
+pub fn newest_of<'a>(mut known: ShardMap, reports: impl Iterator<Item = &'a Report>) -> ShardMap {
+    if let Some(map) = reports.max_by_key(|report| report.epoch).and_then(Report::shard_map) {
+        // An error means that the map is older or unrelated. Then `known` stays as it is.
+        let _ = known.replace(map);
+    }
+    known
+}
+
+async fn try_change(
+    node: &KvNode,
+    current: &ShardMap,
+    change: &MapChange,
+    deadline: Instant,
+) -> Result<ShardMap, Failure> {
+    let (planned, mut base) = (change.clone(), current.clone());
+    if let MapChange::Forget(lost) = change {
+        publish_moves(node, &mut base, lost).await?;
+    }
+    // Assigning slots to many members is slow, so it is not done on this thread.
+    let next = tokio::task::spawn_blocking(move || planned.apply(base)).await;
+    let next = next.map_err(|error| refused(error.to_string()))?.map_err(refused)?;
+    let is_forgotten =
+        |member: &Member| matches!(change, MapChange::Forget(id) if *id == member.id);
+    for member in next.members().iter().filter(|it| current.member(&it.id).is_none()) {
+        admit(node, member, current, &next, deadline).await?;
+    }
+    for member in current.members().iter().filter(|it| next.member(&it.id).is_none()) {
+        check_removal(node, member, current, is_forgotten(member), deadline).await?;
+    }
+    let coordinator =
+        if is_forgotten(current.coordinator()) { &next } else { current }.coordinator();
+    set_map(node, coordinator, &next, deadline).await?;
+    let leaving = current.members().iter().filter(|it| next.member(&it.id).is_none());
+    let others = next.members().iter().chain(leaving).filter(|it| it.id != coordinator.id);
+    let deadline = Instant::now() + ANNOUNCE_TIMEOUT;
+    join_all(Vec::from_iter(others.map(|member| set_map(node, member, &next, deadline)))).await;
+    Ok(next)
+}
+
+/// Gives a cluster that is about to be added the current map, in which it owns nothing. It accepts
+/// the map only if it has no keys, and from then on it takes none.
+async fn admit(
+    node: &KvNode,
+    member: &Member,
+    current: &ShardMap,
+    next: &ShardMap,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let refuse = |why: String| refused(format!("cluster {} cannot be added: {why}", member.id));
+    match report_of_new(node, member, current.epoch()).await? {
+        Some(report) if 0 < report.slots_serving => Err(refuse(
+            "it owns slots of another shard map; start it with empty data directories and without \
+             --carp"
+                .to_owned(),
+        )),
+        // It was started with the planned map.
+        Some(report) if report.shard_map().as_ref() == Some(next) => Ok(()),
+        _ => {
+            set_map(node, member, current, deadline).await.map_err(|failure| match failure.reason {
+                Reason::MapRefused { why } => refuse(why),
+                reason => Failure { reason, outcome: Some(Outcome::NotApplied) },
+            })
+        }
+    }
+}
+
+async fn report_of_new(
+    node: &KvNode,
+    member: &Member,
+    known: Epoch,
+) -> Result<Option<Report>, Failure> {
+    clusters::report(node, member, known).await.map_err(|why| {
+        refused(format!(
+            "cluster {} cannot be added: {why}. If any of the clusters uses tokens or TLS, all of \
+             them need --peer-cert from the same authority",
+            member.id
+        ))
+    })
+}
+
+/// Publishes the slots that have moved, before a cluster is forgotten: those that have left it must
+/// stay with the clusters that have their keys. Other clusters may be lost too, so the wait for
+/// their reports is only as long as an election may take.
+async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Result<(), Failure> {
+    let give_up_at = Instant::now() + LEADER_WAIT_MAX;
+    let others: Vec<Member> = map.members().iter().filter(|it| it.id != *lost).cloned().collect();
+    let mut reports = clusters::reports(node, &others, map.epoch()).await;
+    while reports.iter().any(Result::is_err) && Instant::now() < give_up_at {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        reports = clusters::reports(node, &others, map.epoch()).await;
+    }
+    let epoch = map.epoch();
+    for report in reports.iter().flatten() {
+        // A coordinator that works publishes the slots itself. Skipping epochs could undo a
+        // change that it has accepted in the meantime.
+        let has_published = map.publish(&report.cluster, &report.gained);
+        if epoch < report.epoch || (has_published && map.coordinator().id != *lost) {
+            return Err(refused("slots have just moved; try again".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a member has no slots, and that none are on their way to it. The map alone does not
+/// show that, because it learns of moves afterwards. A member that is to be forgotten must be down.
+async fn check_removal(
+    node: &KvNode,
+    member: &Member,
+    current: &ShardMap,
+    is_forgotten: bool,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let id = &member.id;
+    if !is_forgotten {
+        // With the current map, the member begins no more imports. If it has a newer map or does
+        // not answer, the report shows that.
+        let _ = set_map(node, member, current, deadline).await;
+    }
+    let mut report = clusters::report(node, member, current.epoch()).await;
+    // A follower applies the map a moment after its leader.
+    while report.as_ref().is_ok_and(|it| it.as_ref().is_some_and(|it| it.epoch < current.epoch()))
+        && !is_forgotten
+        && Instant::now() < deadline
+    {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        report = clusters::report(node, member, current.epoch()).await;
+    }
+    let why = match (report, is_forgotten) {
+        (Ok(None) | Err(_), true) => return Ok(()),
+        (Ok(Some(_)), true) => {
+            format!("cluster {id} still answers; drain and remove it instead, which keeps its keys")
+        }
+        (Ok(Some(Report { epoch, slots_serving: 0, import: None, .. })), false)
+            if epoch == current.epoch() =>
+        {
+            return Ok(());
+        }
+        (Ok(Some(_)), false) => {
+            format!("slots are still moving to or from {id}; see kv carp moves")
+        }
+        (Ok(None), false) => format!("cluster {id} has lost its data; see kv carp forget"),
+        (Err(why), false) => format!(
+            "cluster {id} has to confirm that it has no slots, but {why}; if it is lost for good, \
+             see kv carp forget"
+        ),
+    };
+    Err(refused(why))
+}
+
+async fn set_map(
+    node: &KvNode,
+    member: &Member,
+    map: &ShardMap,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let request = Request::SetMap { cluster: member.id.clone(), text: map.to_json().into() };
+    clusters::ask(node, member, request, deadline).await.map(drop)
+}
+
+fn refused(why: String) -> Failure {
+    Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
+}

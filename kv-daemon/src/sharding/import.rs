@@ -1,0 +1,130 @@
+//! Moves slots to this cluster while this node leads. `kv_service::sharding::importer` decides what
+//! to do; this file carries out the steps, and logs them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use carp::Member;
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::proposals::Outcome;
+
+use super::clusters;
+use crate::node::{KvNode, Serving};
+use kv_service::request::Answer;
+use kv_service::sharding::ShardRequest;
+use kv_service::sharding::importer::{Importer, Input, Sizes, Step};
+use kv_service::store::Store;
+use kv_service::store::moves::{ExportStep, ImportProblem, MoveCommand};
+
+/// How often a node that does not lead, or has no shard map, checks whether that has changed.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a cluster waits after it has found that its URLs do not lead to itself.
+const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
+
+/// How long a step may take, except for a piece. After that it is tried again, with another node if
+/// it is a request to the source.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long fetching or committing a piece may take. A piece may contain a very large value, and
+/// one piece of each move visits all keys of the source.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub async fn run(node: Arc<KvNode>) {
+    let Some(serving) = node.serving() else { return };
+    while !node.is_stopping() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (mut importer, mut input) = (Importer::new(Sizes::default()), Input::Done);
+        let mut last_problem = None;
+        while !node.is_stopping() && serving.store.map_epoch().is_some() && leads(serving) {
+            let store = serving.store.view();
+            let step = importer.step(serving.handle.now(), &store, input);
+            log_problem(&store, &mut last_problem);
+            // While a view exists, each write copies a part of the store.
+            drop(store);
+            if let Some(pause) = importer.take_pause() {
+                log::debug!("writes to the slots have waited for up to {pause:?}");
+                node.sharding.pauses.observe(pause);
+            }
+            input = match step {
+                Step::Propose(command) => propose(&node, serving, command).await,
+                Step::Ask(source, request) => ask(&node, &source, request).await,
+                Step::Wait(time) => {
+                    tokio::time::sleep(time).await;
+                    Input::Done
+                }
+            };
+        }
+    }
+}
+
+fn leads(serving: &Serving) -> bool {
+    let status = serving.handle.status();
+    status.core.ready && !status.restoring
+}
+
+async fn propose(node: &KvNode, serving: &Serving, command: Bytes) -> Input {
+    let mut timeout = STEP_TIMEOUT;
+    match MoveCommand::decode(&command) {
+        Ok(MoveCommand::Import(id, _)) => {
+            if let Some(ownership) = serving.store.ownership()
+                && let Some(me) = ownership.shard_map().member(&id.to)
+                && let Err(why) = clusters::check_own_urls(node, me).await
+            {
+                log::warn!("this cluster takes no slots: {why}");
+                tokio::time::sleep(URL_CHECK_PAUSE).await;
+                return Input::Failed;
+            }
+            log::debug!("{id}: import");
+        }
+        Ok(MoveCommand::Activate(id, _)) => log::debug!("{id}: activate"),
+        Ok(MoveCommand::Stage(id, piece)) => {
+            log::debug!("{id}: stage");
+            if node.quota.bytes_max < serving.store.used_bytes() + piece.len() as u64 {
+                return Input::Refused(ImportProblem::NoRoom);
+            }
+            timeout = PIECE_TIMEOUT;
+        }
+        _ => {}
+    }
+    match serving.handle.propose(command, Some(Instant::now() + timeout)).await {
+        Outcome::Applied { .. } => Input::Done,
+        Outcome::Refused(ProposalRefusal::TooLarge { .. }) => {
+            Input::Refused(ImportProblem::TooLarge)
+        }
+        _ => Input::Failed,
+    }
+}
+
+async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
+    let mut timeout = STEP_TIMEOUT;
+    match &request {
+        ShardRequest::Export(id, ExportStep::Begin { .. }) => log::debug!("{id}: export"),
+        ShardRequest::Export(id, ExportStep::Freeze) => log::debug!("{id}: freeze"),
+        ShardRequest::Export(id, ExportStep::Release) => log::debug!("{id}: release"),
+        ShardRequest::Piece { id, .. } => {
+            log::debug!("{id}: copy");
+            timeout = PIECE_TIMEOUT;
+        }
+        // The node that is asked now may lag behind, so the nodes take turns.
+        ShardRequest::Outcome(_) => node.sharding.remote.prefer_next(&source.id),
+        ShardRequest::Report { .. } => {}
+    }
+    match clusters::ask(node, source, request.into(), Instant::now() + timeout).await {
+        Ok(Answer::Shard(answer)) => Input::Answered(answer),
+        other => {
+            log::debug!("no answer about a move from cluster {}: {other:?}", source.id);
+            Input::Failed
+        }
+    }
+}
+
+/// Logs why the last move has failed, unless the move before it failed for the same reason.
+fn log_problem(store: &Store, last: &mut Option<ImportProblem>) {
+    if let Some((id, problem)) = &store.import_totals().problem
+        && last.replace(*problem) != Some(*problem)
+    {
+        log::warn!("{id} has failed, and its slots stay where they are for now: {problem}");
+    }
+}

@@ -1,0 +1,44 @@
+//! Tasks: work that a leader or an operator does without the request of a client, such as moving
+//! keys between clusters. Like a [`Call`](super::Call), a task does no IO: it returns a step, and
+//! gets the result of that step.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::consensus::event::ProposalRefusal;
+use raft_core::types::Time;
+
+use super::App;
+use crate::plan::Cluster;
+
+/// A task. The task of a leader is dropped when that node no longer leads in the same term.
+pub trait Task<A: App> {
+    /// Takes the result of the last step and returns the next one.
+    fn step(&mut self, now: Time, input: TaskInput<A>) -> TaskStep<A>;
+}
+
+/// What a task does next.
+#[derive(Debug)]
+pub enum TaskStep<A: App> {
+    /// Propose this command on this node, and wait until it is applied. Only for a leader.
+    Propose(Bytes),
+    /// Send a request to any node of this cluster. The network may deliver the request of a leader
+    /// twice, even much later.
+    Ask(Cluster, A::Request),
+    /// Wait for this long.
+    Wait(Duration),
+    /// The task is over.
+    End,
+}
+
+/// The result of a [`TaskStep`].
+pub enum TaskInput<A: App> {
+    /// The command was applied, or the wait is over. Also the input of the first step.
+    Done,
+    /// The node has refused the command.
+    Refused(ProposalRefusal),
+    /// The other cluster has answered, perhaps with a failure.
+    Answered(A::Answer),
+    /// The step has failed, or its result is unknown.
+    Failed,
+}

@@ -1,0 +1,72 @@
+//! Compares what some slots contain in two stores, as clients see it. This does not use the digest
+//! with which the store itself checks a move.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_service::call::{Call, Limits};
+use kv_service::request::{
+    Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, ListQuery, Record, Request,
+};
+use kv_service::store::command::Reply;
+use kv_service::store::shared::SharedStore;
+use raft_core::types::Time;
+
+use crate::rules::{CheckResult, Rule, ensure};
+
+/// The contents of some slots in one store.
+pub(super) struct Contents {
+    /// Each key with its record, and with the id and the time to live of its lease.
+    keys: BTreeMap<Bytes, (Record, Option<(u64, u64)>)>,
+    /// The leases that were granted for keys of the slots.
+    pub leases: BTreeMap<u64, LeaseInfo>,
+}
+
+impl Contents {
+    /// Reads the keys that `is_in_slots` selects, and those of the leases that exist.
+    pub fn of(
+        store: &SharedStore,
+        is_in_slots: impl Fn(&[u8]) -> bool,
+        lease_ids: impl Iterator<Item = u64>,
+    ) -> Contents {
+        let all = store.list(&ListQuery { limit: LIST_ITEMS_MAX, ..ListQuery::default() });
+        let with_lease = |(key, record): (Bytes, Record)| {
+            let lease = store.lease_of(&key);
+            (key, (record, lease))
+        };
+        let keys = all.items.into_iter().filter(|(key, _)| is_in_slots(key)).map(with_lease);
+        let leases = lease_ids.filter_map(|id| Some((id, show_lease(store, id)?)));
+        Contents { keys: keys.collect(), leases: leases.collect() }
+    }
+
+    pub fn key_count(&self) -> u64 {
+        self.keys.len() as u64
+    }
+
+    /// Checks that the destination has `arrived` at these contents of the source.
+    pub fn check_arrival(&self, arrived: &Contents) -> CheckResult {
+        for key in self.keys.keys().chain(arrived.keys.keys()) {
+            let (left, arrived) = (self.keys.get(key), arrived.keys.get(key));
+            ensure(left == arrived, Rule::I18, || {
+                format!("key {key:?} was frozen as {left:?}, but has arrived as {arrived:?}")
+            })?;
+        }
+        let (left, arrived) = (&self.leases, &arrived.leases);
+        ensure(left == arrived, Rule::I18, || {
+            format!("the leases {left:?} were frozen, but {arrived:?} have arrived")
+        })
+    }
+}
+
+/// Whether a store keeps this reply for retries.
+pub(super) fn is_kept(reply: &Reply) -> bool {
+    matches!(reply, Reply::Transaction(_) | Reply::Granted { .. } | Reply::LeasesEnded { .. })
+}
+
+fn show_lease(store: &SharedStore, id: u64) -> Option<LeaseInfo> {
+    let request = Request::Lease { action: LeaseAction::Show { id }, key: None, retry_key: None };
+    match Call::new(request, Time::NEVER, 0, Limits::default()).read(Time(0), store)? {
+        Ok(Answer::Lease(lease)) => Some(lease),
+        _ => None,
+    }
+}

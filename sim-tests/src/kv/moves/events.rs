@@ -1,0 +1,127 @@
+//! Finds out which steps of moves an entry of the log has caused, by comparing a store before and
+//! after the entry. Whether these steps were allowed is checked elsewhere.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use carp::moves::{CancelReason, ExportState, MoveId};
+use carp::{Ownership, ShardMap, Slot};
+use kv_service::store::moves::{Cursor, ImportProblem, MoveCommand};
+use kv_service::store::{LogCommand, Store};
+use serde::Deserialize;
+
+/// A step of a move, or a new shard map, that has taken effect in one cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MoveEvent {
+    MapSet(Arc<ShardMap>),
+    // At the source.
+    ExportBegun(MoveId, Vec<Slot>),
+    Frozen(MoveId),
+    Released(MoveId),
+    Cancelled(MoveId, CancelReason),
+    // At the destination.
+    ImportBegun(MoveId, Vec<Slot>),
+    Staged(MoveId, StagedPiece),
+    Ready(MoveId),
+    Activated(MoveId),
+    /// There is no problem if a new shard map has ended the import.
+    Discarded(MoveId, Option<ImportProblem>),
+}
+
+/// What the checkers need to know about a piece of a move. They do not use its data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StagedPiece {
+    pub from: Cursor,
+    pub next: Cursor,
+    pub bytes: usize,
+    pub key_count: usize,
+    /// The keys that have a time to live of their own, in the order of the piece.
+    pub expiring: Vec<Bytes>,
+}
+
+/// The beginning of a piece, as `kv_service::store::moves` encodes it.
+#[derive(Deserialize)]
+struct PieceHead {
+    from: Cursor,
+    next: Cursor,
+    _revision: u64,
+    records: Vec<(Bytes, Option<PieceRecord>)>,
+}
+
+#[derive(Deserialize)]
+struct PieceRecord {
+    _value: Bytes,
+    _revisions_version_and_lease: [u64; 4],
+    ttl_ms: Option<u64>,
+}
+
+impl StagedPiece {
+    fn decode(piece: &[u8]) -> StagedPiece {
+        let decoded = bincode::serde::decode_from_slice(piece, bincode::config::standard());
+        let (PieceHead { from, next, records, .. }, _) = decoded.expect("a store has accepted it");
+        let key_count = records.len();
+        let expiring = records.into_iter().filter_map(|(key, it)| it?.ttl_ms.map(|_| key));
+        StagedPiece { from, next, bytes: piece.len(), key_count, expiring: expiring.collect() }
+    }
+}
+
+/// The events that `command` has caused, which has turned the store `before` into `after`.
+pub(super) fn events(before: &Store, command: &LogCommand, after: &Store) -> Vec<MoveEvent> {
+    let Some(new) = after.ownership() else { return Vec::new() };
+    let mut events = Vec::new();
+    if before.ownership().is_none_or(|old| old.shard_map().epoch() != new.shard_map().epoch()) {
+        events.push(MoveEvent::MapSet(Arc::new(new.shard_map().clone())));
+    }
+    let Some(old) = before.ownership() else { return events };
+    let command = if let LogCommand::Move(command) = command { Some(&**command) } else { None };
+    events.extend(export_events(old, command, new));
+
+    let (old_totals, new_totals) = (before.import_totals(), after.import_totals());
+    if let Some(MoveCommand::Stage(id, piece)) = command
+        && old_totals.bytes != new_totals.bytes
+    {
+        events.push(MoveEvent::Staged(id.clone(), StagedPiece::decode(piece)));
+    }
+    match (old.import(), new.import()) {
+        (None, Some(import)) => {
+            events.push(MoveEvent::ImportBegun(import.id.clone(), import.slots.clone()));
+        }
+        (Some(old), Some(new)) if new.is_ready() && !old.is_ready() => {
+            events.push(MoveEvent::Ready(new.id.clone()));
+        }
+        (Some(import), None) if old_totals.completed != new_totals.completed => {
+            events.push(MoveEvent::Activated(import.id.clone()));
+        }
+        (Some(import), None) => {
+            let problem = new_totals.problem.as_ref().filter(|(id, _)| *id == import.id);
+            events.push(MoveEvent::Discarded(import.id.clone(), problem.map(|(_, it)| *it)));
+        }
+        _ => {}
+    }
+    events
+}
+
+fn export_events(
+    old: &Ownership,
+    command: Option<&MoveCommand>,
+    new: &Ownership,
+) -> Vec<MoveEvent> {
+    let mut ids: BTreeSet<MoveId> = old.open_exports().map(|(id, _)| id).collect();
+    if let Some(MoveCommand::Export(id, _) | MoveCommand::Cancel(id)) = command {
+        ids.insert(id.clone());
+    }
+    ids.retain(|id| old.export_state(id) != new.export_state(id));
+    let event = |id: MoveId| match new.export_state(&id) {
+        Some(ExportState::Exporting) => {
+            let slots = new.exported(&id).into_iter().map(|(slot, _)| slot).collect();
+            MoveEvent::ExportBegun(id, slots)
+        }
+        Some(ExportState::Frozen) => MoveEvent::Frozen(id),
+        Some(ExportState::Released { .. }) => MoveEvent::Released(id),
+        Some(ExportState::Cancelled(reason)) => MoveEvent::Cancelled(id, reason),
+        // The destination is no longer a member.
+        None => MoveEvent::Cancelled(id, CancelReason::NotPlanned),
+    };
+    ids.into_iter().map(event).collect()
+}

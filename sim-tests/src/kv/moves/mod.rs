@@ -1,0 +1,383 @@
+//! Checks rule I18 while slots move between clusters.
+//!
+//! For each cluster, the checker has a store that applies each entry as soon as the first node has
+//! applied it. So these stores have the newest committed states. After each entry:
+//!
+//! - `events` finds the steps of moves that the entry has caused, and `ledger` checks that they are
+//!   allowed, and that the cluster serves exactly the slots that it owns.
+//! - At an activation, `contents` compares keys and leases with those of the source at the freeze.
+//!   Each write with a retry key is repeated in both states, and has to get the same answer.
+//! - `speed` checks the speed limit.
+//! - A write is carried out only in slots that accept it, and is refused or held only in others.
+//!
+//! That all moves end after the faults is checked by `sharding::check_moves_ended`.
+
+mod contents;
+mod events;
+mod ledger;
+mod speed;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::moves::{CancelReason, MoveId};
+use carp::{Ownership, ShardMap, Slot};
+use kv_service::request::{Expiry, LeaseAction, Request};
+use kv_service::store::command::{Command, Operation, Reply};
+use kv_service::store::moves::MoveCommand;
+use kv_service::store::shared::SharedStore;
+use kv_service::store::{LeaseCommand, LogCommand, Store};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{Index, LogPosition, Term, Time};
+
+use self::contents::{Contents, is_kept};
+pub use self::events::{MoveEvent, StagedPiece};
+use self::ledger::Ledger;
+use self::speed::Speed;
+use super::app::answers_kept_for;
+use super::history::History;
+use super::sharding::{cluster_of, hidden_keys, routing_keys, shard_map};
+use crate::observers::marks::{Mark, Marks};
+use crate::plan::{Cluster, Plan};
+use crate::rules::{CheckResult, Rule, ensure};
+
+pub(super) struct MoveChecker {
+    /// The first map. All maps of a run have the same slots.
+    map: ShardMap,
+    ledger: Ledger,
+    clusters: Vec<ClusterState>,
+    /// The moves whose slots are frozen or released.
+    frozen: BTreeMap<MoveId, FrozenSlots>,
+    /// The writes with a retry key that were carried out, by that key.
+    kept: BTreeMap<Bytes, KeptWrite>,
+    /// How long their answers are certainly kept, even if a clock runs fast.
+    kept_for: Duration,
+    pub marks: Marks,
+}
+
+#[derive(Default)]
+struct ClusterState {
+    store: SharedStore,
+    speed: Speed,
+    /// The slot of each lease that the cluster has had, by its id.
+    lease_slots: BTreeMap<u64, Slot>,
+    /// The parts of the log in which requests may have had to wait.
+    holds: Vec<Hold>,
+    /// The term of the entry that began the last import.
+    import_term: Term,
+}
+
+/// The entries during which some slots were frozen or imported.
+struct Hold {
+    id: MoveId,
+    slots: Vec<Slot>,
+    begin: Index,
+    end: Option<Index>,
+}
+
+/// The source of a move at the freeze.
+struct FrozenSlots {
+    store: Store,
+    contents: Contents,
+    lease_slots: BTreeMap<u64, Slot>,
+    is_released: bool,
+}
+
+struct KeptWrite {
+    command: Bytes,
+    /// The slot of its first key.
+    slot: Slot,
+    cluster: Cluster,
+    at: Time,
+}
+
+impl MoveChecker {
+    pub fn new(plan: &Plan) -> MoveChecker {
+        let map = shard_map(plan);
+        MoveChecker {
+            ledger: Ledger::new(&map),
+            map,
+            clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
+            frozen: BTreeMap::new(),
+            kept: BTreeMap::new(),
+            kept_for: answers_kept_for(plan) * 9 / 10,
+            marks: Marks::default(),
+        }
+    }
+
+    /// Checks the entry that was just added to the history, and notes there what it has caused.
+    pub fn applied(&mut self, history: &mut History) -> CheckResult {
+        let entry = history.log().last().expect("an entry was just added").clone();
+        let (cluster, now) = (entry.at.cluster, entry.applied.time);
+        let at = LogPosition::new(entry.at.index, entry.term);
+        // Checker A reports a command that cannot be decoded.
+        let Ok(command) = LogCommand::decode(&entry.command) else { return Ok(()) };
+        let store = &mut self.clusters[usize::from(cluster.0)].store;
+        if !matches!(command, LogCommand::SetMap(_) | LogCommand::Move(_)) {
+            let leases = store.view().lease_count();
+            let reply = store.apply(at, &entry.command);
+            let has_more_leases = leases < store.view().lease_count();
+            let keys = routing_keys(&command);
+            let Some(first) = keys.iter().flatten().next() else { return Ok(()) };
+            let slot = self.map.slot(first);
+            if let (Reply::Granted { id, .. }, true) = (&reply, has_more_leases) {
+                self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
+            }
+            if let LogCommand::Once { retry_key, .. } = &command {
+                if let Some(write) = self.kept.get(retry_key) {
+                    if write.cluster != cluster && is_kept(&reply) {
+                        self.marks.hit(Mark::MovedAnswerFound);
+                    }
+                    // Checker A checks that the write is not carried out again.
+                    return Ok(());
+                }
+                if is_kept(&reply) {
+                    let write = KeptWrite { command: entry.command, slot, cluster, at: now };
+                    self.kept.insert(retry_key.clone(), write);
+                    history.note_carried_out(retry_key, cluster);
+                }
+            }
+            return self.check_write(cluster, &command, &keys, &reply);
+        }
+        let before = store.view();
+        store.apply(at, &entry.command);
+        let after = store.view();
+        let events = events::events(&before, &command, &after);
+        if events.is_empty()
+            && matches!(&command, LogCommand::Move(it) if matches!(**it, MoveCommand::Stage(..)))
+        {
+            self.marks.hit(Mark::MovePieceIgnored);
+        }
+        for event in &events {
+            self.mark(cluster, at.term, before.ownership().map(|it| &**it), event);
+            self.ledger.record(cluster, event)?;
+            self.follow(now, cluster, at, event)?;
+        }
+        history.note_moves(events);
+        self.check_slots(cluster, &after)
+    }
+
+    /// Notes that a node has restored this store from a snapshot.
+    pub fn restored(&mut self, store: &SharedStore) {
+        let is_moving = |it: &Ownership| it.import().is_some() || 0 < it.open_exports().count();
+        if store.ownership().as_deref().is_some_and(is_moving) {
+            self.marks.hit(Mark::RestoredDuringMove);
+        }
+    }
+
+    /// Checks that a request has waited for a move only if one of its slots was moving in one of
+    /// the states from the entry `since` to the entry `until`.
+    pub fn held(
+        &self,
+        cluster: Cluster,
+        request: &Request,
+        since: Index,
+        until: Index,
+    ) -> CheckResult {
+        let (keys, uses_lease) = match request {
+            Request::Transaction { command, .. } => {
+                let command = LogCommand::decode(command).expect("the request was validated");
+                (routing_keys(&command), uses_lease(&command))
+            }
+            Request::Lease { action: LeaseAction::Revoke { .. }, .. } => (Vec::new(), true),
+            _ => (vec![request.key().cloned()], false),
+        };
+        let slots: Vec<Slot> = keys.iter().flatten().map(|key| self.map.slot(key)).collect();
+        let is_reason = |hold: &Hold| {
+            (hold.begin <= until && hold.end.is_none_or(|end| since <= end))
+                && (uses_lease || slots.iter().any(|slot| hold.slots.contains(slot)))
+        };
+        let holds = &self.clusters[usize::from(cluster.0)].holds;
+        ensure(holds.iter().rev().any(is_reason), Rule::I18, || {
+            format!("{cluster} holds {request:?} at {until}, although its slots do not move")
+        })
+    }
+
+    /// Checks that a client's command is carried out only if the cluster accepts it in all its
+    /// slots, and is refused as being in the wrong cluster only if not.
+    fn check_write(
+        &mut self,
+        cluster: Cluster,
+        command: &LogCommand,
+        keys: &[Option<Bytes>],
+        reply: &Reply,
+    ) -> CheckResult {
+        let accepts = |key: &Bytes| self.ledger.access(cluster, self.map.slot(key)).1;
+        let is_accepted = keys.iter().flatten().all(accepts);
+        ensure(is_accepted || !is_kept(reply), Rule::I18, || {
+            format!("{cluster} carries out {command:?} in a slot that is frozen or not its own")
+        })?;
+        if !matches!(reply, Reply::WrongCluster(_)) {
+            return Ok(());
+        }
+        if !is_accepted {
+            self.marks.hit(Mark::WriteOvertakenByMove);
+        }
+        // The lease may belong to another slot than the keys.
+        let is_frozen = |(id, it): (&MoveId, &FrozenSlots)| {
+            cluster_of(&id.from) == cluster && !it.is_released && !it.contents.leases.is_empty()
+        };
+        let may_wait = uses_lease(command) && self.frozen.iter().any(is_frozen);
+        ensure(!is_accepted || may_wait || keys.contains(&None), Rule::I18, || {
+            format!("{cluster} refuses {command:?}, although its slots do not move: {reply:?}")
+        })
+    }
+
+    /// Checks the slots of a cluster, and that it still has the keys that nobody else serves yet.
+    fn check_slots(&mut self, cluster: Cluster, store: &Store) -> CheckResult {
+        let Some(ownership) = store.ownership() else { return Ok(()) };
+        for slot in self.map.slots().all() {
+            let state = (ownership.slot_state(slot), ownership.owner(slot).1);
+            self.ledger.check_slot(cluster, slot, state)?;
+        }
+        let released = self.frozen.iter().filter(|(_, it)| it.is_released);
+        let released = released.filter(|(id, _)| cluster_of(&id.from) == cluster);
+        let keys: u64 = released.map(|(_, it)| it.contents.key_count()).sum();
+        ensure(keys == 0 || keys <= hidden_keys(store), Rule::I18, || {
+            format!("{cluster} has dropped keys that the destination does not serve yet")
+        })
+    }
+
+    /// Follows an event that the ledger has allowed, and checks what the ledger does not know.
+    fn follow(
+        &mut self,
+        now: Time,
+        cluster: Cluster,
+        at: LogPosition,
+        event: &MoveEvent,
+    ) -> CheckResult {
+        let state = &mut self.clusters[usize::from(cluster.0)];
+        let hold = |id: &MoveId, slots: &[Slot]| Hold {
+            id: id.clone(),
+            slots: slots.to_vec(),
+            begin: at.index,
+            end: None,
+        };
+        if let MoveEvent::Released(id)
+        | MoveEvent::Cancelled(id, _)
+        | MoveEvent::Activated(id)
+        | MoveEvent::Discarded(id, _) = event
+            && let Some(hold) = state.holds.iter_mut().rfind(|hold| hold.id == *id)
+        {
+            hold.end.get_or_insert(at.index);
+        }
+        match event {
+            MoveEvent::MapSet(map) => state.speed.set_limit(map.pace().limit_bytes_per_s),
+            MoveEvent::ImportBegun(id, slots) => {
+                state.holds.push(hold(id, slots));
+                state.import_term = at.term;
+            }
+            MoveEvent::Staged(_, piece) => {
+                state.speed.staged(now, at.term, piece)?;
+                if !piece.next.has_all_keys() && state.speed.must_wait(now) {
+                    self.marks.hit(Mark::MoveSlowedDown);
+                }
+            }
+            MoveEvent::Frozen(id) => {
+                let slots = self.ledger.slots_of(id);
+                state.holds.push(hold(id, slots));
+                let (store, contents) = (state.store.view(), state.contents(&self.map, slots));
+                let lease_slots = state.lease_slots.clone();
+                let frozen = FrozenSlots { store, contents, lease_slots, is_released: false };
+                self.frozen.insert(id.clone(), frozen);
+            }
+            MoveEvent::Released(id) => {
+                self.frozen.get_mut(id).expect("the ledger has seen the freeze").is_released = true;
+            }
+            MoveEvent::Cancelled(id, _) => drop(self.frozen.remove(id)),
+            MoveEvent::Activated(id) => return self.check_arrival(now, id),
+            MoveEvent::ExportBegun(..) | MoveEvent::Ready(_) | MoveEvent::Discarded(..) => {}
+        }
+        Ok(())
+    }
+
+    /// Compares the destination of a move after the activation with its source at the freeze.
+    fn check_arrival(&mut self, now: Time, id: &MoveId) -> CheckResult {
+        let mut source = self.frozen.remove(id).expect("the ledger has seen the release");
+        let to = cluster_of(&id.to);
+        let slots = self.ledger.slots_of(id);
+        for lease in source.contents.leases.keys() {
+            let slot = source.lease_slots[lease];
+            self.clusters[usize::from(to.0)].lease_slots.insert(*lease, slot);
+            self.marks.hit(Mark::LeaseMoved);
+        }
+        let destination = &self.clusters[usize::from(to.0)];
+        source.contents.check_arrival(&destination.contents(&self.map, slots))?;
+
+        let mut store = destination.store.view();
+        let is_due = |it: &&KeptWrite| now < it.at + self.kept_for && slots.contains(&it.slot);
+        for KeptWrite { command, .. } in self.kept.values().filter(is_due) {
+            let (left, arrived) = (source.store.apply(command), store.apply(command));
+            ensure(is_kept(&left) && left == arrived, Rule::I18, || {
+                let command = LogCommand::decode(command);
+                format!(
+                    "{id}: a retry of {command:?} gets {left:?} at the frozen source, and \
+                     {arrived:?} at the destination"
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Notes the rare situations among the events. `before` is the ownership before the entry.
+    fn mark(
+        &mut self,
+        cluster: Cluster,
+        term: Term,
+        before: Option<&Ownership>,
+        event: &MoveEvent,
+    ) {
+        let mut hit = |mark, has_occurred: bool| {
+            if has_occurred {
+                self.marks.hit(mark);
+            }
+        };
+        match event {
+            MoveEvent::MapSet(new) => {
+                let Some(old) = before.map(Ownership::shard_map) else { return };
+                hit(Mark::ClusterAdded, old.members().len() < new.members().len());
+                hit(Mark::ClusterRemoved, new.members().len() < old.members().len());
+                hit(Mark::CoordinatorChanged, old.coordinator().id != new.coordinator().id);
+            }
+            MoveEvent::Staged(_, piece) => {
+                hit(Mark::ChangedWhileCopied, piece.from.has_all_keys() && 0 < piece.key_count);
+            }
+            MoveEvent::Cancelled(id, reason) => {
+                let was_open = !self.ledger.slots_of(id).is_empty();
+                hit(Mark::MoveCancelledByMap, was_open && *reason == CancelReason::NotPlanned);
+                hit(Mark::FrozenTooLong, *reason == CancelReason::FrozenTooLong);
+                hit(Mark::MoveCancelledByLease, matches!(reason, CancelReason::Lease(_)));
+            }
+            MoveEvent::Discarded(id, _) => {
+                hit(Mark::ReadyImportDiscarded, self.ledger.is_ready(id))
+            }
+            MoveEvent::Activated(id) => {
+                let was_ours = |slot: &Slot| self.map.owner(*slot).is_some_and(|it| it.id == id.to);
+                let import_term = self.clusters[usize::from(cluster.0)].import_term;
+                hit(Mark::SlotsMoved, true);
+                hit(Mark::SlotMovedBack, self.ledger.slots_of(id).iter().any(was_ours));
+                hit(Mark::MoveOutlivedLeader, import_term != term);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl ClusterState {
+    fn contents(&self, map: &ShardMap, slots: &[Slot]) -> Contents {
+        let leases = self.lease_slots.iter().filter(|(_, slot)| slots.contains(slot));
+        Contents::of(&self.store, |key| slots.contains(&map.slot(key)), leases.map(|(id, _)| *id))
+    }
+}
+
+/// Whether a command changes a lease that it names by its id.
+fn uses_lease(command: &LogCommand) -> bool {
+    match command {
+        LogCommand::Once { command, .. } => uses_lease(command),
+        LogCommand::Transaction(Command { then, .. }, _) => then
+            .iter()
+            .any(|it| matches!(it, Operation::Expire { expiry: Expiry::WithLease { .. }, .. })),
+        command => matches!(command, LogCommand::Lease(LeaseCommand::Revoke { .. })),
+    }
+}

@@ -1,0 +1,72 @@
+//! Checks that a destination keeps the speed limit of the shard map (rule I18).
+//!
+//! Only the times at which pieces are applied are known here. A leader fetches a piece after the
+//! one before it was applied, which gives a lower bound for when it may fetch the next one.
+
+use std::time::Duration;
+
+use raft_core::types::{Term, Time};
+
+use super::StagedPiece;
+use crate::rules::{CheckResult, Rule, ensure};
+
+/// The speed of the imports of one cluster.
+#[derive(Default)]
+pub(super) struct Speed {
+    /// In bytes per second; 0 for no limit.
+    limit: u64,
+    /// The term of the last piece under this limit, and when it was applied.
+    last: Option<(Term, Time)>,
+    /// The earliest time at which the limit allows the next piece.
+    allowed_at: Time,
+}
+
+impl Speed {
+    pub fn set_limit(&mut self, limit: u64) {
+        if self.limit != limit {
+            *self = Speed { limit, ..Speed::default() };
+        }
+    }
+
+    /// Whether the limit allows no further piece at this time.
+    pub fn must_wait(&self, now: Time) -> bool {
+        now < self.allowed_at
+    }
+
+    /// Checks a piece that was applied now. A new leader begins to count again, and pieces with
+    /// changes do not have to wait.
+    pub fn staged(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
+        let last = self.last.replace((term, now));
+        let Some((_, fetched_after)) = last.filter(|it| it.0 == term && self.limit != 0) else {
+            self.allowed_at = Time::default();
+            return Ok(());
+        };
+        ensure(piece.from.has_all_keys() || !self.must_wait(now), Rule::I18, || {
+            format!("{} bytes per second allow no piece before {}", self.limit, self.allowed_at)
+        })?;
+        // A clock may run 10 % fast.
+        let takes = Duration::from_micros(piece.bytes as u64 * 900_000 / self.limit);
+        self.allowed_at = self.allowed_at.max(fetched_after) + takes;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn i18_pieces_keep_the_speed_limit() {
+        let are_allowed = |pieces: &[(u64, u64)]| {
+            let mut speed = Speed::default();
+            speed.set_limit(100);
+            let piece = StagedPiece { bytes: 100, ..StagedPiece::default() };
+            pieces.iter().all(|(term, millis)| {
+                speed.staged(Time(0) + Duration::from_millis(*millis), Term(*term), &piece).is_ok()
+            })
+        };
+        assert!(are_allowed(&[(1, 0), (1, 1000), (1, 2000), (1, 3000)]));
+        assert!(!are_allowed(&[(1, 0), (1, 500), (1, 1000), (1, 1500)]));
+        assert!(are_allowed(&[(1, 0), (1, 500), (1, 1000), (2, 1500)]));
+    }
+}

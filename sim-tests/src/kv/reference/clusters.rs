@@ -1,0 +1,238 @@
+//! The reference stores of all clusters, and what passes between them when slots move.
+//!
+//! The history says at which entries the steps of a move have taken effect, and rule I18 checks
+//! that they were allowed. What a step does to keys, leases and revisions is modelled here, without
+//! the data in the pieces: the destination gets what the source had when it froze the slots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use carp::moves::MoveId;
+use carp::slots::slot_hash;
+use carp::{ShardMap, Slot};
+use kv_service::request::{Answer, Record};
+use kv_service::store::LogCommand;
+use raft_core::types::Time;
+
+use super::{Lease, Reference};
+use crate::kv::Inconsistency;
+use crate::kv::history::LoggedCommand;
+use crate::kv::moves::MoveEvent;
+use crate::kv::sharding::{member_id, routing_keys};
+use crate::plan::Cluster;
+
+/// The states of all clusters. Entries have to be applied in the order of the history.
+#[derive(Default)]
+pub(in crate::kv) struct References {
+    clusters: BTreeMap<Cluster, Reference>,
+    /// The saved answers to writes, by retry key (idempotency key). All clusters share them, since
+    /// a write must be carried out once wherever its keys are.
+    answers: BTreeMap<Bytes, Answer>,
+    moves: BTreeMap<MoveId, Parcel>,
+}
+
+/// The result of applying a log entry.
+pub(in crate::kv) enum Effect {
+    /// The command was carried out, with this answer. A put or delete is answered like a
+    /// transaction.
+    Now(Answer),
+    /// An earlier entry has carried out the same write, and had this answer.
+    Earlier(Answer),
+    /// The store refused the command, or the command did not come from a client.
+    None,
+}
+
+/// The slots of one cluster.
+#[derive(Clone)]
+pub(super) struct Slots {
+    map: Arc<ShardMap>,
+    /// Whether the map has other members.
+    is_shared: bool,
+    served: BTreeSet<Slot>,
+    frozen: BTreeSet<Slot>,
+    /// The ids of the leases in the import that is ready. They cannot be granted.
+    pub arriving_leases: BTreeSet<u64>,
+}
+
+/// What a move takes from the source to the destination.
+#[derive(Default)]
+struct Parcel {
+    slots: BTreeSet<Slot>,
+    records: BTreeMap<Bytes, Record>,
+    leases: Vec<Lease>,
+    /// The revision of the source after the release.
+    revision: u64,
+    /// A key's own time to live starts again whenever the destination receives the key. For each
+    /// such key: the number of its lease there, and when it started.
+    restarted: BTreeMap<Bytes, (u64, Time)>,
+}
+
+impl References {
+    pub fn of(&mut self, cluster: Cluster) -> &mut Reference {
+        self.clusters.entry(cluster).or_default()
+    }
+
+    /// Applies an entry. Fails if the entry ends a lease too early, or divides one.
+    pub fn apply(
+        &mut self,
+        entry: &LoggedCommand,
+        command: &LogCommand,
+    ) -> Result<Effect, Inconsistency> {
+        if let LogCommand::Once { retry_key, command, .. } = command {
+            if let Some(answer) = self.answers.get(retry_key) {
+                return Ok(Effect::Earlier(answer.clone()));
+            }
+            let effect = self.apply(entry, command)?;
+            if let Effect::Now(answer) = &effect {
+                self.answers.insert(retry_key.clone(), answer.clone());
+            }
+            return Ok(effect);
+        }
+        entry.moves.iter().try_for_each(|event| self.take_step(entry, event))?;
+        Ok(self.of(entry.at.cluster).apply(entry, command)?.map_or(Effect::None, Effect::Now))
+    }
+
+    fn take_step(&mut self, entry: &LoggedCommand, event: &MoveEvent) -> Result<(), Inconsistency> {
+        let (cluster, now) = (entry.at.cluster, entry.applied.time);
+        let store = self.clusters.entry(cluster).or_default();
+        match event {
+            MoveEvent::MapSet(map) => store.set_map(cluster, map),
+            MoveEvent::ImportBegun(..) => {}
+            MoveEvent::ExportBegun(id, slots) => {
+                self.moves.entry(id.clone()).or_default().slots = slots.iter().copied().collect();
+            }
+            MoveEvent::Staged(id, piece) => {
+                let parcel = self.moves.entry(id.clone()).or_default();
+                for key in &piece.expiring {
+                    store.last_lease_number += 1;
+                    parcel.restarted.insert(key.clone(), (store.last_lease_number, now));
+                }
+            }
+            MoveEvent::Frozen(id) => store.freeze(self.moves.entry(id.clone()).or_default())?,
+            MoveEvent::Cancelled(id, _) => {
+                // The destination may still become ready, with the leases of the parcel.
+                let slots = std::mem::take(&mut self.moves.entry(id.clone()).or_default().slots);
+                store.slots_mut().frozen.retain(|slot| !slots.contains(slot));
+            }
+            MoveEvent::Ready(id) => {
+                let leases = self.moves.get(id).into_iter().flat_map(|parcel| &parcel.leases);
+                store.slots_mut().arriving_leases =
+                    leases.map(|lease| lease.id).filter(|id| *id != 0).collect();
+            }
+            MoveEvent::Released(id) => store.release(self.moves.entry(id.clone()).or_default()),
+            MoveEvent::Activated(id) => {
+                store.activate(self.moves.remove(id).unwrap_or_default(), now)?;
+            }
+            MoveEvent::Discarded(..) => store.slots_mut().arriving_leases.clear(),
+        }
+        Ok(())
+    }
+}
+
+impl Reference {
+    /// Whether the cluster answers reads of this key.
+    pub(super) fn serves(&self, key: &[u8]) -> bool {
+        self.slots.as_ref().is_none_or(|it| it.served.contains(&it.map.slot(key)))
+    }
+
+    /// Whether the cluster carries out a command as far as its keys are concerned. If `writes`,
+    /// they must not be frozen.
+    pub(super) fn accepts(&self, command: &LogCommand, writes: bool) -> bool {
+        let Some(slots) = &self.slots else { return true };
+        routing_keys(command).iter().all(|key| match key {
+            Some(key) => self.serves(key) && !(writes && self.is_frozen(key)),
+            // The workload uses a range of several slots only together with other operations.
+            None => !slots.is_shared,
+        })
+    }
+
+    /// Whether a lease must not change, because its slot is frozen.
+    pub(super) fn is_lease_frozen(&self, number: u64) -> bool {
+        self.leases.get(&number).is_some_and(|lease| self.is_frozen(&lease.home))
+    }
+
+    /// The sum of the hashes of the served slots, which a list reports.
+    pub(super) fn slots_digest(&self) -> u64 {
+        let served = self.slots.iter().flat_map(|slots| &slots.served);
+        served.map(|slot| slot_hash(*slot)).fold(0, u64::wrapping_add)
+    }
+
+    fn is_frozen(&self, key: &[u8]) -> bool {
+        self.slots.as_ref().is_some_and(|it| it.frozen.contains(&it.map.slot(key)))
+    }
+
+    fn slots_mut(&mut self) -> &mut Slots {
+        self.slots.as_mut().expect("a cluster without a map takes part in no move")
+    }
+
+    /// Only the first map says which slots a cluster serves. After that, only moves change them.
+    fn set_map(&mut self, cluster: Cluster, map: &Arc<ShardMap>) {
+        let me = member_id(cluster);
+        let is_ours = |slot: &Slot| map.owner(*slot).is_some_and(|owner| owner.id == me);
+        let slots = self.slots.get_or_insert_with(|| Slots {
+            map: Arc::clone(map),
+            is_shared: true,
+            served: map.slots().all().filter(is_ours).collect(),
+            frozen: BTreeSet::new(),
+            arriving_leases: BTreeSet::new(),
+        });
+        slots.is_shared = map.members().iter().any(|member| member.id != me);
+    }
+
+    fn freeze(&mut self, parcel: &mut Parcel) -> Result<(), Inconsistency> {
+        self.slots_mut().frozen.extend(&parcel.slots);
+        let map = Arc::clone(&self.slots_mut().map);
+        let moves = |key: &Bytes| parcel.slots.contains(&map.slot(key));
+        let is_divided = |it: &&Lease| it.keys.iter().any(|key| moves(key) != moves(&it.home));
+        if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_divided) {
+            return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
+        }
+        parcel.records = self.records.clone();
+        parcel.records.retain(|key, _| moves(key));
+        parcel.leases = self.leases.values().filter(|it| moves(&it.home)).cloned().collect();
+        parcel.leases.sort_by_key(|lease| lease.id);
+        Ok(())
+    }
+
+    /// The keys and leases leave without events, and the revision rises by one.
+    fn release(&mut self, parcel: &mut Parcel) {
+        let Slots { map, served, frozen, .. } = self.slots_mut();
+        served.retain(|slot| !parcel.slots.contains(slot));
+        frozen.retain(|slot| !parcel.slots.contains(slot));
+        let map = Arc::clone(map);
+        self.records.retain(|key, _| !parcel.slots.contains(&map.slot(key)));
+        self.leases.retain(|_, lease| !parcel.slots.contains(&map.slot(&lease.home)));
+        self.revision += 1;
+        parcel.revision = self.revision;
+    }
+
+    /// The keys arrive with their revisions, and each lease with an id gets its full time.
+    fn activate(&mut self, parcel: Parcel, now: Time) -> Result<(), Inconsistency> {
+        self.slots_mut().served.extend(parcel.slots);
+        self.slots_mut().arriving_leases.clear();
+        self.revision = self.revision.max(parcel.revision) + 1;
+        self.records.extend(parcel.records);
+        for lease in parcel.leases {
+            let (id, home) = (lease.id, &lease.home);
+            let (number, renewed) = match id {
+                0 => *parcel.restarted.get(home).ok_or_else(|| {
+                    lease_error(format!("key {home:?} has arrived without its time to live"))
+                })?,
+                _ if self.number_of(id).is_some() => {
+                    return Err(lease_error(format!("lease {id} arrives where it exists")));
+                }
+                _ => {
+                    self.last_lease_number += 1;
+                    (self.last_lease_number, now)
+                }
+            };
+            self.leases.insert(number, Lease { renewed, ..lease });
+        }
+        Ok(())
+    }
+}
+
+fn lease_error(what: String) -> Inconsistency {
+    Inconsistency { checker: "I15 (leases)", what, operations: Vec::new() }
+}

@@ -1,0 +1,81 @@
+//! The parts of a plan that make slots (groups of keys) move between its clusters.
+
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+
+/// How the keys of a plan with several clusters are divided, and in which parts they move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MoveSettings {
+    /// There are 2 to the power of this many slots.
+    pub slot_bits: u8,
+    /// Whether the last cluster begins outside the shard map, without any slots.
+    pub has_outsider: bool,
+    /// How many slots move together.
+    pub slots_per_move: u16,
+    /// About how many bytes of a move are sent together.
+    pub piece_bytes: u32,
+}
+
+/// What an operator does to the shard map. A change that is not possible has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MapChange {
+    /// Makes the cluster a member, which gets its share of the slots.
+    Add(Cluster),
+    /// Takes all slots from the cluster.
+    Drain(Cluster),
+    /// Removes the cluster as soon as it is empty. The operator waits some seconds for that.
+    Remove(Cluster),
+    /// Sets the weight of the cluster, which ends its draining.
+    Weight(Cluster, u32),
+    /// Cancels all planned moves.
+    Cancel,
+    /// Suspends the copying.
+    Pause,
+    /// Continues the copying.
+    Resume,
+    /// Continues the copying with at most this many bytes per second; 0 for no limit.
+    Limit(u64),
+}
+
+/// A step of a move, named after what the leader of one of its two clusters has applied last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveStep {
+    /// The destination has begun the move.
+    Begun,
+    /// The source notes which keys change.
+    Exporting,
+    /// The destination has some of the data.
+    Copying,
+    /// The source accepts no writes for the slots.
+    Frozen,
+    /// The destination has all data.
+    Ready,
+    /// The source has given the slots away.
+    Released,
+    /// The destination serves the slots, but the shard map does not show that yet.
+    Activated,
+    /// The source drops its keys.
+    Dropping,
+}
+
+/// One of the clusters that take part in a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveRole {
+    /// The cluster that the slots leave.
+    Source,
+    /// The cluster that gets the slots.
+    Destination,
+    /// The cluster that orders the changes of the shard map.
+    Coordinator,
+}
+
+impl Default for MoveSettings {
+    fn default() -> MoveSettings {
+        MoveSettings { slot_bits: 6, has_outsider: false, slots_per_move: 8, piece_bytes: 512 }
+    }
+}

@@ -1,0 +1,35 @@
+//! The tasks that leaders and operators are working on.
+
+use raft_core::types::Term;
+
+use crate::app::App;
+use crate::app::task::{Task, TaskInput};
+use crate::plan::{Machine, MachineSet};
+
+/// A task that waits for the result of its last step.
+pub(super) struct ActiveTask<A: App> {
+    pub(super) task: Box<dyn Task<A>>,
+    /// `None` for the task of an operator.
+    pub(super) leader: Option<Leadership>,
+    /// The input of the next step. Until a result has arrived, it is that of a timeout.
+    pub(super) input: TaskInput<A>,
+    /// The machine to which the last step has sent a request, if it has.
+    pub(super) asked: Option<Machine>,
+    /// The machines that have served the last request that this task sent them.
+    pub(super) reliable: MachineSet,
+}
+
+/// The time in which one process leads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Leadership {
+    pub(super) machine: Machine,
+    pub(super) incarnation: u32,
+    pub(super) term: Term,
+}
+
+impl<A: App> ActiveTask<A> {
+    pub(super) fn new(task: Box<dyn Task<A>>, leader: Option<Leadership>) -> ActiveTask<A> {
+        let reliable = MachineSet::default();
+        ActiveTask { task, leader, input: TaskInput::Done, asked: None, reliable }
+    }
+}
