@@ -150,12 +150,12 @@ fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     tab.resize(390, 800);
     tab.set_color_scheme("dark");
     tab.click("nav a", "Log");
-    tab.wait_text(".bar", "Your write has been waiting");
+    tab.wait_text(".bar", "The test write has been waiting");
     tab.screenshot("no-majority-phone");
     assert_eq!(cluster.call(survivor, &Request::get("/kv/ui/test?stale")).status, 404);
 
     cluster.start_node(others[0]);
-    tab.wait_text(".bar", "Your write was confirmed");
+    tab.wait_text(".bar", "The test write was confirmed");
     tab.wait_count(".why", 0);
     assert!(!cluster.get(others[0], "/kv/ui/test").is_empty());
     browser.assert_clean_console(&["503"]);

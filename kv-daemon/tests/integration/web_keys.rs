@@ -35,7 +35,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     for (key, value) in [
         ("app/config", &br#"{"retries":1}"#[..]),
         ("app/config", br#"{"retries":2}"#),
-        ("app/config", br#"{"retries":3,"id":12345678901234567891}"#),
+        ("app/config?ttl=1h", br#"{"retries":3,"id":12345678901234567891}"#),
         ("app/flags/beta", b"off"),
         ("app/flags/search", b"on"),
         ("app/../%ff%00", b"\x00\xffA"),
@@ -73,7 +73,9 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     tab.screenshot("keys");
     tab.click("td button", "Edit");
     tab.click("button", "Save");
+    // Regression: saving used to remove the time to live.
     tab.wait_text(".editor", "version 4");
+    tab.wait_text(".editor", "expires 1 h after each write");
     assert_eq!(cluster.get(2, "/kv/app/config"), br#"{"retries":2}"#);
 
     // A value that the user has not edited follows the store.

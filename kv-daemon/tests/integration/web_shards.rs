@@ -1,6 +1,7 @@
 //! The Shards panel of the web page, in a browser and with real clusters.
 
 use crate::support::browser::Browser;
+use crate::support::daemon::Setup;
 use crate::support::dev::DevDir;
 use crate::support::http::{Request, send_once};
 
@@ -22,6 +23,56 @@ fn the_clusters_their_slots_and_the_owner_of_a_key_are_shown() {
     tab.press("Enter");
     let (slot, owner) = (&route["slot"], route["owner"].as_str().unwrap());
     tab.wait_text("p", &format!("slot {slot}, which cluster {owner} owns"));
+    browser.assert_clean_console(&[]);
+}
+
+#[test]
+fn a_cluster_is_added_and_its_slots_are_seen_to_move() {
+    let Some(browser) = Browser::start() else { return };
+    let dev = DevDir::new();
+    let port = dev.up(3, 1)[0];
+    let call = |request: Request<'_>| {
+        let response = send_once(port, &request).unwrap();
+        assert!(response.status < 300, "{}: {}", request.target, response.text());
+    };
+    for number in 0..300 {
+        call(Request::put(&format!("/kv/{number}"), &[b'x'; 4000]));
+    }
+    let mut setup = Setup::new(dev.sandbox.root(), "d1", dev.sandbox.port());
+    setup.flags = vec!["--cluster-name".to_owned(), "d".to_owned()];
+    let mut new_cluster = setup.start();
+    new_cluster.wait_ready();
+    call(Request::post("/carp/moves/pause", b""));
+
+    let tab = browser.open_panel(port, "shards");
+    let confirm = || {
+        tab.click("dialog .primary", "");
+        tab.wait_count("dialog", 0);
+    };
+    tab.click("button", "Add a cluster");
+    tab.fill("[name=id]", "d");
+    tab.fill("[name=urls]", &format!("http://{}", setup.address()));
+    confirm();
+    tab.wait_text("p", "0 of 4,096 slots moved, paused.");
+    // The stripes have the color of the new cluster, which serves no slot yet.
+    assert_eq!(tab.evaluate(COLORS), 4);
+
+    tab.click("button", "Limit");
+    tab.fill("[name=limit]", "0.03125");
+    confirm();
+    tab.wait_text("button", "Limit: 32 KiB/s");
+    tab.click("button", "Resume");
+    confirm();
+    tab.wait(r"/\n[12],\d+ of 4,096.*left|No slots are moving/.test(document.body.innerText)");
     tab.screenshot("shards");
+    call(Request::put("/carp/limit", br#"{"bytes_per_s":0}"#));
+    tab.wait_text("section", "No slots are moving.");
+    tab.wait("document.querySelector('table').innerText.match(/4,096/g).length == 4");
+
+    call(Request::post("/carp/moves/pause", b""));
+    call(Request { body: br#"{"weight":2}"#, ..Request::new("PATCH", "/carp/members/d") });
+    tab.click("button", "Cancel");
+    confirm();
+    tab.wait_text("section", "No slots are moving.");
     browser.assert_clean_console(&[]);
 }

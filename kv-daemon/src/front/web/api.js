@@ -8,13 +8,14 @@ export async function request(method, path, options = {}) {
   // With this header, the browser does not open its own dialog for a password.
   const headers = { "X-Requested-With": "fetch", ...options.headers };
   if (sessionStorage.token) headers.Authorization = `Bearer ${sessionStorage.token}`;
+  const doubt = method === "GET" ? "" : " The change may have been made.";
   const response = await fetch(path, { ...options, method, headers, cache: "no-store" })
-    .catch(() => { throw new Error("The node does not answer."); });
+    .catch(() => { throw new Error(`The node does not answer.${doubt}`); });
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
   const { title = `status ${response.status}`, detail = "", outcome } = problem;
-  const doubt = outcome === "unknown" ? " The change may have been made." : "";
-  const message = `${title[0].toUpperCase()}${title.slice(1)}. ${detail}${doubt}`;
+  const message = `${title[0].toUpperCase()}${title.slice(1)}. ${detail}`
+    + (outcome === "unknown" ? doubt : "");
   throw Object.assign(new Error(message), problem);
 }
 
@@ -27,6 +28,7 @@ export async function* events(path, signal) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ;) {
     const { done, value } = await reader.read().catch(() => ({ done: true }));
+    if (signal.aborted) throw new Error("The node has sent nothing for some seconds.");
     if (done) return;
     const blocks = (rest + value).split("\n\n");
     rest = blocks.pop();

@@ -13,7 +13,8 @@ export function update() {
   const { members, changing, cluster, version, revision } = live.status;
   show(element, el("div", whyWritesWait()),
     el("div.columns", { style: "--width: 17rem" }, members.map(drawMember)),
-    el("div.bar", button("Add a node", add), changing && el("b.warn", "The voters are changing."),
+    el("div.bar", button("Add a node", add, { disabled: majority().spare < 0 }),
+      changing && el("b.warn", "The voters are changing."),
       el("span.dim", `cluster ${cluster}, store at revision ${revision}, version ${version}`)));
 }
 
@@ -31,12 +32,14 @@ function drawMember(member) {
   const facts = {
     address: member.address,
     term: member.term ?? "not known",
-    votes: voter ? "yes" : becomes ? `not yet, becomes ${becomes}` : "no, a read replica",
+    "may vote": voter ? "yes" : becomes ? `not yet, becomes ${becomes}` : "no, a read replica",
     contact,
     lag: [lag == null ? "not known" : count(lag, "entry", "entries"),
       el("div.lag", el("div", { style: `width: ${width}%` }))],
   };
-  const action = (text, act) => button(text, () => act(member), { "aria-label": `${text}: ${id}` });
+  // Without a majority, the members cannot be changed.
+  const action = (text, act) => button(text, () => act(member),
+    { "aria-label": `${text}: ${id}`, disabled: majority().spare < 0 });
   return el(`section.card.member.${roleOf(member)}`, el("h2", id, " ", drawRole(roleOf(member))),
     el("dl", Object.entries(facts).map(([name, fact]) => [el("dt", name), el("dd", fact)])),
     el("p.bad", member.problem ?? member.waiting),
@@ -48,6 +51,9 @@ function drawMember(member) {
 /** What a majority is when `change` voters were added, of which `answering` answer. */
 function afterwards(change, answering) {
   const { voters, up } = majority();
+  if (voters.length === 1 && change === 1) {
+    return "With two voters, neither could fail, so it gets its vote only together with a third.";
+  }
   const quorum = Math.floor((voters.length + change) / 2) + 1;
   const spare = up.length + answering - quorum;
   if (spare < 0) return "Too few voters would answer then, so expect a refusal.";
@@ -68,7 +74,10 @@ function remove({ id, node_id, voter, role, reachable }) {
   const text = `${id} gets no more writes and stops serving clients. `
     + (role === "leader" ? "Another node becomes the leader. " : "")
     + (voter ? afterwards(-1, reachable === false ? 0 : -1) : "The majority stays the same.");
-  confirm(`Remove ${id}`, text, () => send("DELETE", `cluster/nodes/${node_id}?existing`));
+  confirm(`Remove ${id}`, text, async () => {
+    const { status } = await send("DELETE", `cluster/nodes/${node_id}?existing`);
+    if (status === 202) throw new Error(`The removal of ${id} has begun, but is not complete yet.`);
+  });
 }
 
 function promote({ id, node_id, reachable }) {

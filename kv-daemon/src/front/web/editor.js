@@ -2,7 +2,7 @@
 // overwrites the change of somebody else unnoticed.
 
 import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
-import { button, confirm, el, show, size, table } from "./dom.js";
+import { button, confirm, duration, el, show, size, table } from "./dom.js";
 import { live } from "./live.js";
 
 const [SHOWN_BYTES_MAX, HISTORY_PAGE] = [256 << 10, 10];
@@ -37,7 +37,9 @@ async function read(key, rev) {
     : new Uint8Array(await response.arrayBuffer());
   // A text area would silently change carriage returns.
   const text = bytes && !bytes.includes(13) ? decode(bytes) : null;
-  return { revision: header("ETag"), version: header("KV-Version"), length, bytes, text };
+  const [lease, ttl] = [response.headers.get("KV-Lease"), header("KV-TTL-Ms")];
+  const [revision, version] = [header("ETag"), header("KV-Version")];
+  return { revision, version, lease, ttl, length, bytes, text };
 }
 
 const isEdited = () => current?.text != null && text.value !== current.text;
@@ -96,20 +98,26 @@ async function act(action) {
   draw();
 }
 
-const write = (method, body, { key, revision } = current) => act(async () => {
-  await request(method, `${pathOf(key)}?cas=${revision}`, { body });
+const write = (method, body, { key, revision, lease, ttl } = current) => act(async () => {
+  // A value that is written without its lease or time to live would never expire.
+  const expiry = method !== "PUT" || !ttl ? "" : lease ? `&lease=${lease}` : `&ttl=${ttl}ms`;
+  await request(method, `${pathOf(key)}?cas=${revision}${expiry}`, { body });
   if (wantedKey === key) await load(key, ["good", method === "PUT" ? "Saved." : "Deleted."]);
 });
 
 /** The confirmation is about the key and the revision that were shown when it was opened. */
-function confirmWrite(title, what, method, body) {
-  const seen = current;
+function confirmWrite(title, what, method, body, seen = current) {
   confirm(title, `${keyText(seen.key)} ${what}.`, () => write(method, body, seen));
 }
 
+/** What was shown when the user began to choose a file. The key may change in the meantime. */
+let uploadFor = null;
+
 function uploadFile() {
   const [file] = upload.files;
-  confirmWrite("Upload", `gets the ${size(file.size)} of ${file.name} as its value`, "PUT", file);
+  const what = `gets the ${size(file.size)} of ${file.name} as its value`;
+  confirmWrite("Upload", what, "PUT", file, uploadFor ?? current);
+  uploadFor = null;
   upload.value = "";
 }
 
@@ -164,10 +172,12 @@ function draw() {
   const restore = old => { [text.value, format] = [old.text, "Text"]; draw(); };
   show(head, el("h2", keyText(key)), el("div.bar", ["Text", "JSON", "Hex"].map(choice),
     el("span.dim", revision ? `revision ${revision}, version ${version}, ${size(length)}`
-      : revision === 0 && "does not exist")));
+      : revision === 0 && "does not exist"),
+    0 < current.ttl && el("span.warn", current.lease ? `ends with lease ${current.lease}`
+      : `expires ${duration(current.ttl)} after each write`)));
   show(foot,
     el("div.bar", action("Save", isEdited() || revision === 0, () => write("PUT", text.value)),
-      action("Upload", 0 <= revision, () => upload.click()),
+      action("Upload", 0 <= revision, () => { uploadFor = current; upload.click(); }),
       action("Download", revision, () => act(download)),
       action("History", 1 < oldest(current).version, () => act(readHistory)),
       action("Delete", revision, () => confirmWrite("Delete the key", "is deleted", "DELETE"))),

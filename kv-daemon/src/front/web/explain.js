@@ -19,6 +19,11 @@ export function verdict() {
   if (!leader) {
     return line("warn", "Electing a leader.", `Writes wait until ${quorum} nodes vote for one.`);
   }
+  const unknown = voters.filter(voter => voter.reachable == null);
+  if (unknown.length) {
+    return line("warn", "Working.", `${leader} leads. This node cannot tell at the moment how `,
+      `${names(unknown)} ${unknown.length === 1 ? "is" : "are"} doing.`);
+  }
   const reserve = spare ? `${spare} more may fail.` : "If one more fails, writes wait.";
   const text = voters.length === 1 ? `${leader} is the only voting node, so it must not fail.`
     : `${leader} leads. ${answer} ${reserve}`;
@@ -45,12 +50,14 @@ export function whyWritesWait() {
       part(`Why not go on with ${here} alone?`, "From here, a dead node and a cut cable look the ",
         `same: ${gone} might still be running. If both sides confirmed writes, their data would `,
         "contradict each other. Only one side can have a majority, so only one may write."),
-      part("Is anything lost?", `No confirmed write is lost: each is on at least ${quorum} disks. `,
-        "A waiting write has no such promise yet. It is confirmed later, or its client gets ",
-        "an error."),
-      part("What ends the wait?", `Bring back ${quorum - up.length} of the missing nodes. The `,
-        "nodes then elect a leader, which orders the writes, and go on by themselves. If the ",
-        "disks are lost for good, see ", el("code", "kv recover"), ".")));
+      part("Is anything lost?", `No: each confirmed write is on at least ${quorum} disks, and is `,
+        "safe while one of them exists. A waiting write has no such promise. After some seconds ",
+        "its client gets an error, which says whether the write may still take effect later."),
+      part("What ends the wait?", `Start ${quorum - up.length} of the missing nodes again, or `,
+        "repair the network. The nodes then go on by themselves. Until then no node can be ",
+        "added, removed or made the leader, and only reads that accept old data work. If the ",
+        "missing disks are gone for good, the command ", el("code", "kv recover"),
+        " saves what is left.")));
 }
 
 /** The steps of a write, for the "What am I looking at?" layer. */
@@ -67,8 +74,8 @@ export function raftInSteps() {
       leader ? `${leader} was elected for term ${term}. ` : "Now there is no leader. ",
       0 < candidates.length && `${names(candidates)} is a candidate: it asks for votes. `,
       `A leader needs ${quorum} of ${count(voters.length, "vote")}, and gives up when it no `,
-      "longer reaches that many nodes. Each election begins a new term."),
-    step("Synced", "means that a node has the entry on its own disk. That is not enough yet."),
+      "longer reaches that many nodes. A term is the time of one leader."),
+    step("Synced", "means that a node has the entry on its own disk. That is only one copy."),
     step("Committed", `means that ${quorum} of ${count(voters.length, "node")} have synced it. `,
       `Every later leader will have it. Entries up to ${committed()} are committed`,
       0 < open ? `, and ${count(open, "entry is", "entries are")} still waiting.` : "."),

@@ -21,6 +21,7 @@ const handlers = {
     live.roles = [...live.roles, { ...change, at: Date.now() - change.ago_ms }].slice(-ROLES_MAX);
   },
   entries(added) {
+    if (added.length === 0) return void (live.entries = []);
     const before = live.entries.findIndex(entry => entry.index === added[0].index - 1);
     live.entries = [...live.entries.slice(0, before + 1), ...added].slice(-ENTRIES_MAX);
   },

@@ -79,12 +79,12 @@ async function tryWrite() {
   while (!attempt.text) {
     try {
       await request("PUT", `kv/${TEST_KEY}?timeout=${WAIT_MAX_S}s`, { body: clock(began) });
-      const text = `Your write was confirmed after ${duration(Date.now() - began)}.`;
+      const text = `The test write was confirmed after ${duration(Date.now() - began)}.`;
       attempt = { mood: "good", text };
     } catch (problem) {
       const mayRetry = problem.status === 503 && problem.outcome === "not_applied";
       if (mayRetry && Date.now() < began + WAIT_MAX_S * 1000) await sleep(200);
-      else attempt = { mood: "bad", text: `Your write was not confirmed. ${problem.message}` };
+      else attempt = { mood: "bad", text: `The test write was not confirmed. ${problem.message}` };
     }
   }
   update();
@@ -96,7 +96,7 @@ function drawAttempt() {
   const { up, quorum, spare } = majority();
   const isInLog = live.entries.some(({ index, key }) => committed() < index && key === TEST_KEY);
   const why = spare < 0 ? `: ${quorum} nodes must store it, and only ${up.length} can` : "";
-  return el("b.bad", `Your write has been waiting for ${duration(Date.now() - attempt.began)}`,
+  return el("b.bad", `The test write has been waiting for ${duration(Date.now() - attempt.began)}`,
     `${why}.`, !live.status.leader && !isInLog && " There is no leader to put it into the log.");
 }
 

@@ -21,7 +21,7 @@ use warp::{Reply, sse};
 use self::leader_view::LeaderView;
 use super::reply::Response;
 use super::request::{HttpApi, Refused, RequestContext};
-use crate::front::access::Access;
+use crate::front::access::{Access, Role};
 use crate::node::{KvNode, Serving};
 use crate::observe::status;
 use kv_service::request::{Failure, Reason};
@@ -29,6 +29,8 @@ use kv_service::request::{Failure, Reason};
 /// How many streams may be open on one node. Each has at most one request in the Raft node's queue
 /// for operators, and this leaves half of that queue free.
 const STREAMS_MAX: usize = 32;
+/// If clients need tokens, only admins get the last streams, so that nobody can lock them out.
+const STREAMS_FOR_ADMINS: usize = 8;
 /// The time between two samples while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after a sample that found a change. It limits what a stream costs under load.
@@ -54,11 +56,14 @@ impl Default for EventStreams {
 pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     context.serving()?;
-    let permit = Arc::clone(&context.api.event_streams.permits).try_acquire_owned();
+    let permits = Arc::clone(&context.api.event_streams.permits);
+    let is_admin = context.access.as_ref().is_none_or(|it| it.check_role(Role::Admin).is_ok());
+    let may_open = is_admin || STREAMS_FOR_ADMINS < permits.available_permits();
+    let permit = permits.try_acquire_owned().ok().filter(|_| may_open);
     let sampler = Sampler {
         api: Arc::clone(context.api),
         access: context.access.clone(),
-        _permit: permit.map_err(|_| Failure::without_outcome(Reason::Busy))?,
+        permit: Arc::new(permit.ok_or(Failure::without_outcome(Reason::Busy))?),
         role_changes_sent: 0,
         entries_sent: Vec::new(),
         cursors: None,
@@ -75,7 +80,7 @@ pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused
 struct Sampler {
     api: Arc<HttpApi>,
     access: Option<Arc<Access>>,
-    _permit: OwnedSemaphorePermit,
+    permit: Arc<OwnedSemaphorePermit>,
     /// The number of the last change of the role that was sent.
     role_changes_sent: u64,
     /// The end of the log when entries were last sent.
@@ -132,11 +137,17 @@ impl Sampler {
     /// The entries at the end of the log that were not sent yet. Positions are compared, and not
     /// indexes, because a new leader may have replaced entries.
     async fn new_entries(&mut self, serving: &Serving) -> Option<sse::Event> {
-        let newest = serving.handle.newest_entries(ENTRIES_MAX).await?;
+        // The request stays in the queue even if the client disconnects, so a task of its own keeps
+        // the permit until the request is answered.
+        let (request, permit) = (serving.handle.newest_entries(ENTRIES_MAX), self.permit.clone());
+        let (newest, _) = tokio::spawn(async move { (request.await, permit) }).await.ok()?;
+        let newest = newest?;
+        // An empty list says that a snapshot has replaced the entries that were sent.
+        let is_emptied = newest.is_empty() && !self.entries_sent.is_empty();
         let new = newest.iter().filter(|entry| !self.entries_sent.contains(&entry.position));
         let new: Vec<Value> = new.map(|it| entries::describe(it, self.access.as_deref())).collect();
         self.entries_sent = newest.iter().map(|entry| entry.position).collect();
-        (!new.is_empty()).then(|| event("entries", &new.into()))
+        (is_emptied || !new.is_empty()).then(|| event("entries", &new.into()))
     }
 }
 
