@@ -3,8 +3,8 @@
 //!
 //! The owner of a slot changes in the logs of the two clusters between which the slot moves
 //! ([`crate::moves`]). The shard map is updated afterwards. Until then, these two clusters know
-//! more than the map, and remember the new owner as *unpublished*. The slot epoch (the number of
-//! owners that a slot has had) tells which information is newer.
+//! more than the map, and remember the new owner as *unpublished*. The slot epoch, which rises with
+//! each new owner, tells which information is newer.
 //!
 //! All of this is deterministic: replicas that apply the same commands have the same ownership.
 
@@ -185,17 +185,17 @@ impl Ownership {
         let MoveRecords { unpublished, leftovers, .. } = &mut next.moves;
         unpublished.retain(|slot, (owner, slot_epoch)| {
             // A cluster that is not a member any more has nothing to add to the map.
-            let is_outdated = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
-            let is_gone = map.member(owner).is_none();
+            let is_settled = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
+            let is_owner_gone = map.member(owner).is_none();
             // The new owner serves the slot, or is lost for good. In both cases our keys are
             // outdated.
-            if owner != me && (is_outdated || is_gone) {
+            if owner != me && (is_settled || is_owner_gone) {
                 leftovers.insert(*slot);
             }
-            if !is_outdated && is_gone {
+            if !is_settled && is_owner_gone {
                 (*owner, *slot_epoch) = (me.clone(), slot_epoch.saturating_add(1));
             }
-            !is_outdated
+            !is_settled
         });
         // A map takes away a slot that we serve only if this cluster was forgotten, or was restored
         // from a backup that is older than the move of the slot.

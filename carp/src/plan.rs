@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::shard_map::{Epoch, Member, MemberId, ShardMap};
 use crate::slots::{Contender, Slot, SlotBits, best};
@@ -151,14 +151,14 @@ impl Plan {
 }
 
 /// A member of a shard map before and after a change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberComparison {
     /// Its name.
     pub id: MemberId,
     /// Its weight after the change; for a removed member, its last weight.
     pub weight: u32,
     /// `active`, `draining` or `removed`.
-    pub state: &'static str,
+    pub state: String,
     /// The number of slots it owned before; 0 for a new member.
     pub slots_before: usize,
     /// The number of slots it owns after the change; 0 for a removed member.
@@ -178,10 +178,10 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
     let removed = before.into_iter().flat_map(ShardMap::members);
     let removed = removed.filter(|member| after.member(&member.id).is_none());
     let members = after.members().iter().map(|member| (member, member.state.name()));
-    let comparison = |(member, state): (&Member, _)| MemberComparison {
+    let comparison = |(member, state): (&Member, &str)| MemberComparison {
         id: member.id.clone(),
         weight: member.weight,
-        state,
+        state: state.to_owned(),
         slots_before: counts_before.get(&member.id).copied().unwrap_or(0),
         slots_after: counts_after.get(&member.id).copied().unwrap_or(0),
     };

@@ -222,7 +222,7 @@ pub struct ShardMap {
     pub(crate) members: Vec<Member>,
     /// For each slot the index of its owner in `members`.
     pub(crate) slot_owners: Vec<u16>,
-    /// For each slot how many owners it has had, the present one included.
+    /// For each slot a number that rises whenever the slot gets another owner.
     pub(crate) slot_epochs: Vec<u32>,
     /// For each slot the index of the member that it is planned to move to, or else of its owner.
     pub(crate) slot_targets: Vec<u16>,

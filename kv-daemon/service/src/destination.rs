@@ -77,8 +77,8 @@ pub(crate) fn destination(
         return Destination::Moving;
     };
     // Only clients are redirected, and only if their map is not newer than ours.
-    let is_outdated = arrival.client_epoch.is_some_and(|epoch| epoch <= moved.epoch.0);
-    match is_outdated && !arrival.is_forwarded {
+    let may_redirect = arrival.client_epoch.is_some_and(|epoch| epoch <= moved.epoch.0);
+    match may_redirect && !arrival.is_forwarded {
         true => Destination::Redirect(Box::new(moved)),
         false => Destination::Forward { to: moved.owner, urls: moved.urls },
     }

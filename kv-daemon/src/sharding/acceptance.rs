@@ -26,7 +26,7 @@ pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Re
     let asks = others.map(|other| async {
         let answer = remote.fetch(&other.id, &other.urls, &call, ANSWER_TIMEOUT).await;
         match answer {
-            Ok(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
+            Some(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
                 Some(name) if name == other.id.as_str() => Ok(()),
                 Some(name) => {
                     Err(format!("The URLs of cluster {} belong to cluster {name}.", other.id))
@@ -36,12 +36,12 @@ pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Re
                     other.id
                 )),
             },
-            Ok(reply) => {
+            Some(reply) => {
                 let problem: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
                 let why = problem["detail"].as_str().unwrap_or("it gave no reason.");
                 Err(format!("Cluster {} refuses this map: {why}", other.id))
             }
-            Err(_) => Ok(()),
+            None => Ok(()),
         }
     });
     let refusals: Vec<String> = join_all(asks).await.into_iter().filter_map(Result::err).collect();

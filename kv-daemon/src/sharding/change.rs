@@ -301,6 +301,7 @@ async fn set_map(
     clusters::ask(node, member, request, deadline).await.map(drop)
 }
 
-fn refused(why: String) -> Failure {
+/// The failure of a change of the map that was refused for this reason.
+pub fn refused(why: String) -> Failure {
     Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
 }

@@ -109,29 +109,23 @@ impl RemoteClusters {
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
-    /// must be one that can safely be sent more than once. The error is a human-readable reason why
-    /// the last node did not answer.
+    /// must be one that can safely be sent more than once. `None` if no node answers.
     pub async fn fetch(
         &self,
         cluster: &MemberId,
         urls: &[String],
         call: &Call,
         timeout: Duration,
-    ) -> Result<Reply, String> {
-        let mut last_error = "the shard map has no valid URL for it".to_owned();
+    ) -> Option<Reply> {
         for (position, url) in self.urls_in_order(cluster, urls) {
-            match self.exchange(&url, call, Instant::now() + timeout).await {
-                Ok(reply) if !reply.status.is_server_error() => {
-                    self.prefer(cluster, position);
-                    return Ok(reply);
-                }
-                Ok(reply) => last_error = format!("{url} answered {}", reply.status),
-                Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                    last_error = format!("{url}: {why}");
-                }
+            if let Ok(reply) = self.exchange(&url, call, Instant::now() + timeout).await
+                && !reply.status.is_server_error()
+            {
+                self.prefer(cluster, position);
+                return Some(reply);
             }
         }
-        Err(last_error)
+        None
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.

@@ -90,6 +90,7 @@ pub async fn delete(
 ) -> Result<(u64, u64), Failure> {
     let with = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
     let serving = node.wait_for_raft(deadline).await.map_err(Failure::without_outcome)?;
+    // This list only shows which slots each cluster serves; its keys do not matter.
     let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
     let level = ReadLevel::Linearizable;
     let slots_of_clusters = || list_covering_all(node, serving, &query, level, deadline, origin);

@@ -1,7 +1,7 @@
 //! The JSON with which servers describe a planned change of the shard map, and the progress of the
 //! moves that follow from it.
 
-use carp::plan::compare_members;
+use carp::plan::{MemberComparison, Move, compare_members};
 use carp::{MemberId, ShardMap};
 use serde::{Deserialize, Serialize};
 
@@ -17,24 +17,9 @@ pub struct PlannedChange {
     /// The number of slots that move.
     pub moved: usize,
     /// The members, including one that the change removes.
-    pub members: Vec<PlannedMember>,
+    pub members: Vec<MemberComparison>,
     /// Which member gives slots to which.
     pub moves: Vec<PlannedMove>,
-}
-
-/// A member before a change, and after the moves of that change have ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlannedMember {
-    /// Its name.
-    pub id: MemberId,
-    /// Its weight after the change.
-    pub weight: u32,
-    /// `active`, `draining` or `removed`.
-    pub state: String,
-    /// The number of slots that it owns now.
-    pub slots_before: usize,
-    /// The number of slots that it will own.
-    pub slots_after: usize,
 }
 
 /// Slots that have to move from one member to another.
@@ -51,7 +36,7 @@ pub struct PlannedMove {
 /// How far the planned moves have got (`GET /carp/moves`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovesProgress {
-    /// The epoch of the map of the node that answers.
+    /// The epoch of the newest map that any member has reported.
     pub epoch: u64,
     /// Whether copying is suspended.
     pub paused: bool,
@@ -117,23 +102,20 @@ pub struct OpenImport {
 impl PlannedChange {
     /// Describes what happens if the map `after` replaces the map `before`.
     pub fn between(before: Option<&ShardMap>, after: &ShardMap) -> PlannedChange {
-        let members = compare_members(before, after).into_iter().map(|it| PlannedMember {
-            id: it.id,
-            weight: it.weight,
-            state: it.state.to_owned(),
-            slots_before: it.slots_before,
-            slots_after: it.slots_after,
-        });
-        let moves = after.moves().into_iter();
-        let moves = moves.map(|it| PlannedMove { from: it.from, to: it.to, slots: it.slots.len() });
         PlannedChange {
             epoch: before.map(|map| map.epoch().0),
             epoch_after: after.epoch().0,
             slots: after.slots().count(),
             moved: after.slots_left(),
-            members: members.collect(),
-            moves: moves.collect(),
+            members: compare_members(before, after),
+            moves: after.moves().iter().map(PlannedMove::from).collect(),
         }
+    }
+}
+
+impl From<&Move> for PlannedMove {
+    fn from(Move { from, to, slots }: &Move) -> PlannedMove {
+        PlannedMove { from: from.clone(), to: to.clone(), slots: slots.len() }
     }
 }
 

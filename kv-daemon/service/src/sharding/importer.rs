@@ -42,7 +42,7 @@ const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 /// takes too long, the source cancels the move.
 const CHANGE_PIECES_MAX: u32 = 200;
 
-/// Under a speed limit, a source is busy with pieces for at most one part in this many of the time.
+/// Under a speed limit, a source spends at most 1/`TIME_PARTS` of its time on pieces.
 /// So copying slows down when the clusters have much else to do, and pieces take longer.
 const TIME_PARTS: u32 = 4;
 
@@ -200,7 +200,7 @@ impl Importer {
             return Step::Wait(FAILURE_PAUSE);
         }
         let may_begin = input == Input::Done && !ownership.shard_map().pace().paused;
-        match ownership.next_import(self.sizes.slots_per_move).filter(|_| may_begin) {
+        match may_begin.then(|| ownership.next_import(self.sizes.slots_per_move)).flatten() {
             Some((id, slots)) => propose(MoveCommand::Import(id, slots)),
             None => Step::Wait(IDLE_PAUSE),
         }
@@ -222,12 +222,11 @@ impl Importer {
         } else {
             let wait = self.pay_debt(now, speed_limit(map, import));
             let wait = wait.max(self.rest_after_piece(now, map, import));
-            if map.pace().paused || !wait.is_zero() {
-                return Step::Wait(if map.pace().paused {
-                    IDLE_PAUSE
-                } else {
-                    wait.min(IDLE_PAUSE)
-                });
+            if map.pace().paused {
+                return Step::Wait(IDLE_PAUSE);
+            }
+            if !wait.is_zero() {
+                return Step::Wait(wait.min(IDLE_PAUSE));
             }
         }
         if progress.next == Cursor::default() {
@@ -274,7 +273,8 @@ impl Importer {
 
     fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
         // Under a low limit, pieces are smaller, so that each second has several of them.
-        let limit = speed_limit(ownership.shard_map(), import).filter(|_| !from.has_all_keys());
+        let limit =
+            if from.has_all_keys() { None } else { speed_limit(ownership.shard_map(), import) };
         let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
         let bytes_max = self.sizes.piece_bytes.min(tenth);
         ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })

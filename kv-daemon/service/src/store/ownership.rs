@@ -148,7 +148,7 @@ impl Store {
         self.ownership.as_ref().is_none_or(|ownership| ownership.serves(key))
     }
 
-    /// Whether the map may contain keys that this cluster does not serve, because they are moving.
+    /// Whether the store may contain keys that this cluster does not serve, because they are moving.
     pub(super) fn may_hide_keys(&self) -> bool {
         self.ownership.as_ref().is_some_and(|ownership| ownership.may_hide_keys())
     }

@@ -36,7 +36,7 @@ const EXTRA_CHANGES_MAX: usize = 1_000_000;
 #[serde(from = "StoredChanges", into = "StoredChanges")]
 pub(super) struct ChangedKeys {
     /// The [`MoveId::number`] of the export.
-    pub number: u64,
+    pub move_number: u64,
     /// The digest of the slots now, XOR their digest when the export began.
     digest_change: u64,
     by_number: OrderedMap<u64, Key>,
@@ -60,8 +60,8 @@ impl ChangedKeys {
 }
 
 impl From<StoredChanges> for ChangedKeys {
-    fn from((number, digest_change, changes): StoredChanges) -> ChangedKeys {
-        let mut changed = ChangedKeys { number, digest_change, ..ChangedKeys::default() };
+    fn from((move_number, digest_change, changes): StoredChanges) -> ChangedKeys {
+        let mut changed = ChangedKeys { move_number, digest_change, ..ChangedKeys::default() };
         changes.into_iter().for_each(|(number, key)| changed.insert(number.min(COUNTER_MAX), key));
         changed
     }
@@ -70,7 +70,7 @@ impl From<StoredChanges> for ChangedKeys {
 impl From<ChangedKeys> for StoredChanges {
     fn from(changed: ChangedKeys) -> StoredChanges {
         let changes = changed.by_number.iter().map(|(number, key)| (*number, key.clone()));
-        (changed.number, changed.digest_change, changes.collect())
+        (changed.move_number, changed.digest_change, changes.collect())
     }
 }
 
@@ -87,7 +87,8 @@ impl Store {
                 let lease_of = |slot| tied.get(&slot).copied();
                 self.change_ownership(None, |it| it.begin_export(id, &slots, epoch, lease_of));
                 if self.export_state(id).is_some_and(ExportState::is_open) {
-                    let nothing = || ChangedKeys { number: id.number, ..ChangedKeys::default() };
+                    let nothing =
+                        || ChangedKeys { move_number: id.number, ..ChangedKeys::default() };
                     self.moves.changed.entry(id.to.clone()).or_insert_with(nothing);
                 }
             }

@@ -3,7 +3,7 @@
 //! and [`crate::sharding`] decides when to take them. Here they are applied to the store:
 //!
 //! - `export`: the source notes which keys change, and reads the data in pieces (`piece`).
-//! - `import`: the destination adds the pieces to its map, where they stay hidden until it serves
+//! - `import`: the destination adds the pieces to its store, where they stay hidden until it serves
 //!   their slots.
 //! - `boundaries`: both remember at which revision a slot came or left, because its history stays
 //!   with the source.
@@ -112,8 +112,8 @@ impl MoveCommand {
         decoded.map_err(|why| Malformed::new(format!("command to move slots: {why}")))
     }
 
-    /// Whether the command is applied in place. These commands change keys all over the map, so on
-    /// a clone of the store they would copy a node of the map for each key.
+    /// Whether the command is applied in place. These commands change keys all over the B-tree, so
+    /// on a clone of the store they would copy a tree node for each key.
     pub(super) fn is_short(&self) -> bool {
         match self {
             MoveCommand::Stage(_, piece) => piece.len() <= 1 << 20,
@@ -194,7 +194,7 @@ impl Store {
         let is_open = |to: &MemberId, number| {
             next.open_exports().any(|(id, _)| id.to == *to && id.number == number)
         };
-        self.moves.changed.retain(|to, changed| is_open(to, changed.number));
+        self.moves.changed.retain(|to, changed| is_open(to, changed.move_number));
         if next.import().is_none() {
             self.moves.staged = None;
         }

@@ -12,10 +12,11 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
+use crate::sharding::change::refused;
 use crate::sharding::remote::{RAFT_CLUSTER, add_checksum, remove_checksum};
 use kv_client::headers::TIME_LEFT;
 use kv_service::codec::{decode_request, encode_result};
-use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
+use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::ShardRequest;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
@@ -62,8 +63,7 @@ async fn serve(
 ) -> Result<Answer, Failure> {
     match (request, shared.node.cluster_name()) {
         (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
-            let why = MapRefused::OtherName { ours, theirs }.to_string();
-            Err(Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) })
+            Err(refused(MapRefused::OtherName { ours, theirs }.to_string()))
         }
         // Reading a piece may visit all keys, and this thread also serves forwarded requests.
         (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {

@@ -1,7 +1,6 @@
 //! Handlers that replace the shard map, plan a change of it, and compare the maps of all clusters.
 
 use carp::json::JSON_BYTES_MAX;
-use carp::plan::compare_members;
 use carp::shard_map::Member;
 use carp::{Change, Epoch, MemberId, ShardMap, ShardMapError};
 use serde::Deserialize;
@@ -14,9 +13,10 @@ use crate::front::http::sharding::moves::make_change;
 use crate::front::http::sharding::require_ownership;
 use crate::front::http::sharding::show::digest;
 use crate::node::RequestOrigin;
-use crate::sharding::change::{MapChange, first_map};
+use crate::sharding::change::{MapChange, first_map, refused};
 use crate::sharding::{acceptance, clusters};
 use kv_client::headers::CLUSTER;
+use kv_client::json::shard_map::PlannedChange;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::Store;
 
@@ -115,17 +115,9 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
         let title = "this change cannot be made";
         Problem::new(StatusCode::CONFLICT, "plan", title, reply::sentence(&error.to_string()))
     })?;
-    let moves: Vec<Value> = plan
-        .moves()
-        .iter()
-        .map(|one| json!({ "from": one.from, "to": one.to, "slots": one.slots.len() }))
-        .collect();
     let map: Value = serde_json::from_str(&after.to_json()).map_err(|_| internal())?;
-    let body = json!({
-        "epoch": before.epoch(), "epoch_after": after.epoch(), "slots": before.slots().count(),
-        "moved": plan.moved(), "moved_fraction": plan.moved_fraction(),
-        "members": compare_members(Some(&before), &after), "moves": moves, "map": map,
-    });
+    let mut body = json!(PlannedChange::between(Some(&before), &after));
+    (body["moved_fraction"], body["map"]) = (json!(plan.moved_fraction()), map);
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
@@ -223,5 +215,5 @@ fn map_problem(error: ShardMapError) -> Refused {
 }
 
 fn map_refused(why: String) -> Refused {
-    Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }.into()
+    refused(why).into()
 }

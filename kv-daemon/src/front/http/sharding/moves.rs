@@ -4,7 +4,7 @@
 
 use carp::{Change, Member, MemberId, MemberState};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use warp::http::StatusCode;
 
 use super::change::{CHANGE_BYTES_MAX, NewMember};
@@ -13,6 +13,9 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, parse_json};
 use crate::sharding::change::{Changed, MapChange, change_map, newest_of};
 use crate::sharding::clusters;
+use kv_client::json::shard_map::{
+    ClusterProgress, ClusterReport, MovesProgress, OpenImport, PlannedMove,
+};
 use kv_service::request::Reason;
 use kv_service::sharding::Report;
 
@@ -89,34 +92,42 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let map = newest_of(ours.clone(), reports.iter().flatten());
     let moves = map.moves();
     let cluster = |(member, report): (&Member, &Result<Report, String>)| match report {
-        Ok(report) => cluster_json(report, moves.iter().any(|it| it.to == member.id)),
-        Err(why) => json!({ "id": member.id, "error": why }),
+        Ok(report) => {
+            let awaits_slots = moves.iter().any(|it| it.to == member.id);
+            ClusterProgress::Answered(cluster_report(report, awaits_slots))
+        }
+        Err(why) => ClusterProgress::Failed { id: member.id.clone(), error: why.clone() },
     };
-    let clusters: Vec<Value> = ours.members().iter().zip(&reports).map(cluster).collect();
-    let moves =
-        moves.iter().map(|it| json!({ "from": it.from, "to": it.to, "slots": it.slots.len() }));
-    let body = json!({
-        "epoch": map.epoch(), "paused": map.pace().paused,
-        "limit_bytes_per_s": map.pace().limit_bytes_per_s,
-        "slots_planned": map.slots_planned(), "slots_left": map.slots_left(),
-        "moves": Vec::from_iter(moves), "clusters": clusters,
-    });
-    Ok(reply::json(StatusCode::OK, &body, context.pretty))
+    let progress = MovesProgress {
+        epoch: map.epoch().0,
+        paused: map.pace().paused,
+        limit_bytes_per_s: map.pace().limit_bytes_per_s,
+        slots_planned: map.slots_planned(),
+        slots_left: map.slots_left(),
+        moves: moves.iter().map(PlannedMove::from).collect(),
+        clusters: ours.members().iter().zip(&reports).map(cluster).collect(),
+    };
+    Ok(reply::json(StatusCode::OK, &json!(progress), context.pretty))
 }
 
 /// The last problem of a cluster is shown only while it `awaits_slots`.
-fn cluster_json(report: &Report, awaits_slots: bool) -> Value {
-    let import = report.import.as_ref().map(|import| {
-        let state = if import.is_ready() { "ready" } else { "copying" };
-        json!({ "from": import.id.from, "slots": import.slots.len(), "state": state })
+fn cluster_report(report: &Report, awaits_slots: bool) -> ClusterReport {
+    let import = report.import.as_ref().map(|import| OpenImport {
+        from: import.id.from.clone(),
+        slots: import.slots.len(),
+        state: if import.is_ready() { "ready" } else { "copying" }.to_owned(),
     });
     let problem = report.imported.problem.as_ref().filter(|_| awaits_slots);
-    json!({
-        "id": report.cluster, "epoch": report.epoch, "slots_serving": report.slots_serving,
-        "keys": report.keys, "imported_keys": report.imported.keys,
-        "imported_bytes": report.imported.bytes, "import": import,
-        "problem": problem.map(|(id, problem)| format!("{id} has failed: {problem}")),
-    })
+    ClusterReport {
+        id: report.cluster.clone(),
+        epoch: report.epoch.0,
+        slots_serving: report.slots_serving as usize,
+        keys: report.keys,
+        imported_keys: report.imported.keys,
+        imported_bytes: report.imported.bytes,
+        import,
+        problem: problem.map(|(id, problem)| format!("{id} has failed: {problem}")),
+    }
 }
 
 /// Makes a change of the shard map, and answers with the result.
