@@ -138,9 +138,9 @@ impl fmt::Display for MapRefused {
                 let noun = if *keys == 1 { "key" } else { "keys" };
                 write!(
                     f,
-                    "this cluster holds {keys} {noun} in slots that the map assigns to other \
-                     clusters; only an empty cluster can join others, so delete them first, or let \
-                     empty clusters join this one with kv carp add"
+                    "the cluster that would get the map holds {keys} {noun} in slots that the map \
+                     assigns to other clusters; only an empty cluster can join others, but empty \
+                     clusters can be added to one that has keys (kv carp add)"
                 )
             }
         }

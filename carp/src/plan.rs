@@ -79,10 +79,11 @@ impl fmt::Display for PlanError {
             PlanError::NoActiveMember => {
                 write!(f, "no active member would be left to own the slots; add one first")
             }
-            PlanError::StillOwns { id, slots } => {
-                let advice = "drain it first, and wait for the moves";
-                write!(f, "cluster {id} still owns {slots} slots; {advice}")
-            }
+            PlanError::StillOwns { id, slots } => write!(
+                f,
+                "cluster {id} still owns {slots} slots, counting those planned to move to it; \
+                 drain it first and wait for the moves, or forget it if it is lost for good"
+            ),
             PlanError::InvalidMember(error) => error.fmt(f),
             PlanError::TooManyMembers => {
                 write!(f, "a shard map has at most {} members", crate::shard_map::MEMBERS_MAX)

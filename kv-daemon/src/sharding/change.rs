@@ -213,13 +213,21 @@ async fn report_of_new(
     member: &Member,
     known: Epoch,
 ) -> Result<Option<Report>, Failure> {
-    clusters::report(node, member, known).await.map_err(|why| {
-        refused(format!(
-            "cluster {} cannot be added: {why}. If any of the clusters uses tokens or TLS, all of \
-             them need --peer-cert from the same authority",
-            member.id
-        ))
-    })
+    let refuse = |why: String| refused(format!("cluster {} cannot be added: {why}", member.id));
+    check_scheme(member, node.tls.clients).map_err(refuse)?;
+    let hint = "if it runs, and any of the clusters uses tokens or TLS, all need --peer-cert";
+    clusters::report(node, member, known).await.map_err(|why| refuse(format!("{why}; {hint}")))
+}
+
+/// Refuses URLs without TLS if clients use TLS. Nodes would reach such a cluster all the same,
+/// because they use TLS whatever the URL says. But clients take the URLs from the map as they are.
+fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
+    match member.urls.iter().find(|url| clients_use_tls && !url.starts_with("https://")) {
+        Some(url) => {
+            Err(format!("clients use TLS, so its URL has to begin with https://, unlike {url}"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Publishes the slots that have moved, before a cluster is forgotten: those that have left it must
@@ -304,4 +312,21 @@ async fn set_map(
 /// The failure of a change of the map that was refused for this reason.
 pub fn refused(why: String) -> Failure {
     Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: such a cluster was added, and clients then failed for all its keys.
+    #[test]
+    fn a_url_without_tls_is_refused_if_clients_use_tls() {
+        let member = |urls: &[&str]| {
+            Member::new(MemberId::new("b").unwrap(), urls.iter().map(|it| it.to_string()).collect())
+        };
+        let mixed = member(&["https://db1:8001", "http://db2:8001"]);
+        assert!(check_scheme(&mixed, true).unwrap_err().ends_with("http://db2:8001"));
+        assert_eq!(check_scheme(&mixed, false), Ok(()));
+        assert_eq!(check_scheme(&member(&["https://db1:8001"]), true), Ok(()));
+    }
 }

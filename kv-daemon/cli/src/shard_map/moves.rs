@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the progress is written as a line of its own, if there is no terminal for a bar.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const MOVES_GO_ON: &str =
-    "the clusters go on by themselves; see kv carp moves --watch, kv carp pause and kv carp cancel";
+const MOVES_GO_ON: &str = "the clusters go on by themselves unless the moves are paused; see \
+    kv carp moves --watch, kv carp pause, kv carp resume and kv carp cancel";
 
 /// Exit code 8 if a cluster does not answer or reports a problem.
 pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> {
