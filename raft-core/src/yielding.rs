@@ -1,0 +1,52 @@
+//! Lets other threads run during long work on a snapshot: storing, verifying and restoring it.
+//!
+//! Such work keeps a core busy for seconds. The scheduler of the operating system lets it finish a
+//! time slice of some milliseconds before a thread that has become ready gets that core. A request
+//! passes through several threads, so on a machine with few cores it would wait several times. To
+//! avoid that, long work calls [`yield_if_due`] after each short step.
+//!
+//! Yielding costs almost nothing if no other thread is ready. It changes no result, so code that
+//! has to be deterministic may call it.
+
+use std::cell::Cell;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The shortest time between two yields. A larger value makes other threads wait longer. A smaller
+/// value adds system calls.
+const WORK_MIN: Duration = Duration::from_micros(50);
+
+/// A thread that has yielded may wait for a whole time slice of another program. It then works for
+/// a third of that time before it yields again, so that it keeps a quarter of a core on a machine
+/// that is always busy.
+const WAIT_PER_WORK: u32 = 3;
+
+/// Gives the core to a thread that waits for one, unless the calling thread has done so recently.
+/// To be called after each step of long work, about every 100 us.
+pub fn yield_if_due() {
+    thread_local! {
+        static DUE: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    let before = Instant::now();
+    if DUE.get().is_none_or(|due| due <= before) {
+        thread::yield_now();
+        let after = Instant::now();
+        DUE.set(Some(after + work_after(after - before)));
+    }
+}
+
+/// How long to work without yielding, after a yield that took this long.
+fn work_after(waited: Duration) -> Duration {
+    (waited / WAIT_PER_WORK).max(WORK_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_had_to_wait_keeps_a_quarter_of_the_time() {
+        assert_eq!(work_after(Duration::from_millis(3)), Duration::from_millis(1));
+        assert_eq!(work_after(Duration::ZERO), WORK_MIN);
+    }
+}
