@@ -114,3 +114,4 @@ pub mod transport;
 pub mod typed;
 pub mod types;
 pub mod write;
+pub mod yielding;

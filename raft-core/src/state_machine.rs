@@ -69,7 +69,8 @@ pub trait StateMachine: Send + 'static {
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
     /// were written, and in the same order. After [`Restore::End`] the state is exactly what it was
     /// when the snapshot was taken. If the process dies before that, the next start begins again
-    /// with [`Restore::Begin`].
+    /// with [`Restore::Begin`]. If a piece takes a millisecond or more, call
+    /// [`yield_if_due`](crate::yielding::yield_if_due) in between.
     fn restore(&mut self, step: Restore) -> Result<(), Malformed>;
 
     /// Why this state machine cannot continue, for example after a command that only a newer

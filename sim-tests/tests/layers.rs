@@ -21,6 +21,7 @@ const LAYERS: [Layers; 3] = [
             ("types", 0),
             ("buffer", 0),
             ("membership", 0),
+            ("yielding", 0),
             ("bootstrap", 1),
             ("message", 1),
             ("write", 1),

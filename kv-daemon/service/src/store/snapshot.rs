@@ -55,6 +55,7 @@ use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use raft_core::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
+use raft_core::yielding::yield_if_due;
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
@@ -79,6 +80,10 @@ const RECORD_AFTER: u32 = u32::MAX;
 /// value keeps a core busy for longer while clients wait (1 MiB takes 2 ms). A smaller value adds
 /// more pauses between pieces.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
+
+/// How many bytes the decoder reads before other threads may run: about 100 us of work, most of it
+/// to get new memory.
+const STEP_BYTES: usize = 16 << 10;
 
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
 #[derive(Deserialize)]
@@ -342,8 +347,12 @@ impl SnapshotDecoder {
         if matches!(self.next, Field::Refused) {
             return Err(malformed(format_args!("a piece after a refused one")));
         }
-        let mut left = piece;
+        let (mut left, mut left_at_yield) = (piece, piece.len());
         loop {
+            if STEP_BYTES <= left_at_yield - left.len() {
+                left_at_yield = left.len();
+                yield_if_due();
+            }
             if matches!(self.next, Field::End) {
                 if left.is_empty() {
                     return Ok(());

@@ -32,6 +32,7 @@ use crate::cluster::transport::json;
 use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
 use raft_core::bootstrap::{Hello, PROTOCOL, PeerSpec};
+use raft_core::yielding::yield_if_due;
 
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
@@ -378,6 +379,10 @@ async fn collect(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut, Req
             return Err(RequestRefused::other(status, "Payload too large", detail));
         }
         bytes.extend_from_slice(&chunk);
+        // Only a large body, such as a snapshot chunk, arrives in several parts.
+        if chunk.len() < bytes.len() {
+            yield_if_due();
+        }
     }
     Ok(bytes)
 }

@@ -14,6 +14,7 @@ use hyper::{Request, StatusCode};
 use raft_core::codec::{FrameDecoder, encode_frame};
 use raft_core::message::Message;
 use raft_core::transport::stream::PeerLink;
+use raft_core::yielding::yield_if_due;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -101,6 +102,7 @@ async fn send(
     };
     let mut frame = BytesMut::new();
     encode_frame(shared.config.cluster, chunk, &mut frame);
+    yield_if_due();
     peer.sent_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
     let mut request = Request::post(format!("/raft/{}", chunk.body.kind()))
         .header(HOST, connection.address.as_str())
