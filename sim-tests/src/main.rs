@@ -37,7 +37,7 @@ struct Args {
     /// The first of these seeds. By default, it is derived from the current time.
     #[arg(long)]
     from: Option<u64>,
-    /// Skips those of the seeds whose plans have only one cluster, so that slots move in all runs.
+    /// Runs only the seeds that have several clusters, so that slots move in every run.
     #[arg(long, conflicts_with = "one run")]
     several_clusters: bool,
     /// Begins no new seeds after this many seconds.

@@ -156,8 +156,8 @@ impl Access {
                 action: LeaseAction::Revoke { .. } | LeaseAction::List { .. },
                 ..
             } => {
-                let why =
-                    "A lease can have keys of others. Delete the keys; the lease ends by itself.";
+                let why = "A token with prefixes cannot list or revoke leases: they may hold keys of \
+                           other clients. Delete your keys and let the lease expire.";
                 Err(Denied::Forbidden(why.to_owned()))
             }
             Request::Lease { .. } => Ok(()),

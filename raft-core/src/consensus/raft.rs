@@ -55,8 +55,8 @@ pub(crate) struct Common {
     /// The highest message id from the leader of this term. Older messages may have been on their
     /// way for minutes: they do not show that the leader is alive.
     pub(crate) newest_from_leader: u64,
-    /// The position of a committed membership without this node, as another node has reported it.
-    /// The report is ignored once our own log has a newer membership.
+    /// Set when another node reports that this node was removed: the log position of the committed
+    /// membership that excludes it. Ignored once our own log has a newer membership.
     pub(crate) removed_at: Option<LogPosition>,
     /// Set if this node stopped leading during a leadership transfer: the transfer has failed if no
     /// new leader is known by this deadline.
@@ -328,9 +328,9 @@ impl Raft {
                 if ours < theirs && self.has_recent_leader() =>
             {
                 // A node that was cut off must not replace a leader that others still hear from
-                // (thesis 4.2.3), so its term is ignored. The sender disregards answers of our
-                // older term, so this answer serves only to tell the sender if it was removed from
-                // the cluster.
+                // (thesis 4.2.3), so its term is ignored. We still answer, but only so that a
+                // removed node learns of its removal. The sender ignores the rest of the answer,
+                // because our term is lower.
                 self.common.drop_message(&message, "we heard from a leader");
                 return self.common.answer_pre_vote(&message, false);
             }

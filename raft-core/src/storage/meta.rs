@@ -275,7 +275,7 @@ fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
 /// term.
 fn refuse_orphans(disk: &dyn Disk) -> Result<(), StorageError> {
     let Some(path) = find_log_or_snapshot(disk)? else { return Ok(()) };
-    let found = format!("none, though there is {}", disk.describe(&path));
+    let found = format!("no META, although {} exists", disk.describe(&path));
     Err(StorageError::damage(disk.describe(META), 0, "the file META", found))
 }
 

@@ -32,8 +32,8 @@ pub struct State {
     cells: Vec<Cell>,
     /// The store's revision is at least this.
     revision_min: u64,
-    /// If keys move: for each key, the revision of the store that has it is at least this.
-    /// `revision_min` is then 0 between operations. Empty if keys do not move.
+    /// For each key, a lower bound for the revision of the store that holds it. Used only if keys
+    /// move (otherwise empty); `revision_min` is then 0 between operations.
     revisions_min: Vec<u64>,
 }
 
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn if_keys_move_revisions_go_back_only_between_keys_that_no_operation_connects() {
+    fn moving_keys_have_independent_revisions_unless_one_operation_uses_both() {
         let are_possible = |keys_move, ops: &[&Op]| {
             let model = StoreModel { key_count: 2, keys_move };
             let step = |state: State, op: &&Op| {

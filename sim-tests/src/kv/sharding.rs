@@ -34,8 +34,8 @@ pub(super) fn cluster_of(id: &MemberId) -> Cluster {
     Cluster(number.expect("each member is a cluster of the plan") - 1)
 }
 
-/// For each compare and operation of a client's command, a key in the slot that it uses. `None`
-/// stands for a range that may span several slots.
+/// One key for each condition and operation of a client's command: the key that determines its
+/// slot. `None` stands for a range that may span several slots.
 pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
     match command {
         LogCommand::Once { command, .. } => routing_keys(command),
@@ -56,8 +56,8 @@ pub(super) fn hidden_keys(store: &Store) -> u64 {
     store.key_count() - store.list(&all).count
 }
 
-/// If the store shows a move at this step: the cluster that has this role in the move. If the store
-/// no longer knows the other side of the move, any other member stands in for it.
+/// The cluster that has `role` in a move at `step`; `None` if the store shows no such move. If the
+/// store no longer knows the other side of the move, any other member stands in for it.
 pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> Option<Cluster> {
     let ownership: &Ownership = store.ownership()?;
     let (me, map) = (ownership.cluster(), ownership.shard_map());

@@ -13,7 +13,7 @@ use crate::connection::body::counted;
 use kv_proto::encoding::{Encoding, Message};
 use kv_proto::status::{Code, Status};
 
-/// Longer messages are not decoded or encoded on the thread of their connection.
+/// Above this size, responses and unary requests are encoded and decoded on a background thread.
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The response of a unary call needs no memory reservation up to this size. So a lack of memory
 /// never keeps a client from learning that a plain write was applied.
@@ -126,8 +126,8 @@ async fn encode(
 ) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
     let encoded = async move { encoding.encode(&message) };
-    // Bypass the connection's limit on slow calls: a waiting message takes more memory than its
-    // encoded form.
+    // Encode at once, without waiting for the connection's limit on slow calls: until it is
+    // encoded, the message takes more memory than its bytes will.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
     counted(bytes.into(), reservation)
 }

@@ -37,7 +37,8 @@ pub(super) struct File {
     /// Sectors whose sync has failed, with their durable bytes. The new bytes can be read until the
     /// cache drops them, but no later sync writes them.
     pub(super) given_up: Sectors,
-    /// The bytes of durable sectors before their last write, if they were not all zero.
+    /// What each sector contained before its last synced write, so that bit rot can restore stale
+    /// data. Sectors that were all zero are left out.
     pub(super) before: BTreeMap<u64, Box<Sector>>,
     /// Whether simulated bit rot (`rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
@@ -49,8 +50,8 @@ pub(super) struct File {
 /// memory.
 ///
 /// These sectors are stored in one vector, in the order of their first write. So there is one
-/// allocation for many sectors, and a log of small batches, each on its own page, takes an eighth
-/// of its size.
+/// allocation for many sectors. A small log batch fills one of the eight sectors of its page, so a
+/// log of such batches needs only an eighth of its file size in memory.
 #[derive(Clone, Default)]
 pub(super) struct Contents {
     pub(super) len: u64,
@@ -145,7 +146,7 @@ impl File {
         self.after_crash(false, |_, _| false).live
     }
 
-    /// Changes durable bytes, durably.
+    /// Overwrites synced bytes directly on the disk: the change needs no sync.
     pub(super) fn overwrite(&mut self, offset: u64, data: &[u8]) {
         let end = offset + data.len() as u64;
         assert!(end <= self.live.len, "{} ends before byte {end}", self.path);

@@ -220,8 +220,9 @@ fn last_used_segment(state: &State) -> Option<String> {
     used.next().map(|(path, _)| path.clone())
 }
 
-/// The first sector of a segment's last batch. Everything before it is proven: the header page,
-/// because it was synced before the segment got its name, and each batch by the next one.
+/// The first sector of a segment's last batch. All earlier sectors are known to be durable: the
+/// header page is synced before the segment is renamed, and each earlier batch is followed by
+/// another one.
 fn end_of_proven(segment: &Contents, stored_form: StoredForm) -> u64 {
     let mut bytes = vec![0; segment.len as usize];
     segment.read(0, &mut bytes);
@@ -261,8 +262,8 @@ fn flip(file: &mut File, sector: u64, is_proven: bool, random: u64) -> u64 {
     at as u64 * 8 + bit
 }
 
-/// The sectors whose last write may have gone to `target` (inode, sector number) by mistake. Each
-/// is returned as (inode, sector number, whether the sector may lose that write).
+/// The sectors whose bytes a misdirected write may put into `target` (inode, sector number). Each
+/// is (inode, sector number, whether that sector may also revert to its previous bytes).
 fn misdirection_sources(state: &State, target: (u64, u64)) -> Vec<(u64, u64, bool)> {
     let at_target = state.files[&target.0].live.sector(target.1);
     let kinds = [FileKind::Wal, FileKind::Snapshot, FileKind::Meta];

@@ -31,7 +31,7 @@ pub(super) enum Purpose {
     Requests,
 }
 
-/// A connection whose reads and writes together end at a deadline, however slowly bytes arrive.
+/// A connection with one deadline for all its reads and writes. Slow bytes do not extend it.
 /// Callers read only when they expect bytes, so end of stream is an error.
 pub(super) struct Timed<'a> {
     stream: &'a TcpStream,

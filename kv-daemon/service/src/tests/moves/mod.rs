@@ -123,7 +123,8 @@ impl Clusters {
         }
     }
 
-    /// Asks the importer of a cluster for its next step. The step counts as failed.
+    /// Asks the importer of a cluster for its next step. Unless the caller stores a result in
+    /// `input`, the importer is told next time that this step failed.
     fn decide(&mut self, who: usize) -> Step {
         let Cluster { store, importer, input, .. } = &mut self.all[who];
         importer.step(self.now, &store.view(), std::mem::replace(input, Input::Failed))
