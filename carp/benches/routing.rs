@@ -19,8 +19,8 @@ fn map(count: usize) -> ShardMap {
     ShardMap::with_members("kv", SlotBits::DEFAULT, 0, members(count)).expect("a valid map")
 }
 
-/// The number of different keys, so that lookups do not always hit the same cache lines. It is a
-/// power of two, so choosing the next key costs almost nothing.
+/// Lookups cycle through this many keys, so that they do not always hit the same cache lines. The
+/// number is a power of two, so choosing the next key costs almost nothing.
 const KEYS: usize = 1024;
 
 fn keys() -> [[u8; 12]; KEYS] {

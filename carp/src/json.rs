@@ -11,8 +11,8 @@
 //!
 //! The epoch of a slot is the number of owners it has had. As long as no slot has changed owner,
 //! `slot_epochs` is left out. `above_min` has `bits` bits for each slot, without gaps, the least
-//! significant bit first. If no slot epoch is more than 15 above the smallest, 4 bits are enough: 8
-//! KiB for 16,384 slots, or 11 KB as base64.
+//! significant bit first. For example, 4 bits are enough if no slot epoch is more than 15 above the
+//! smallest. For 16,384 slots that is 8 KiB, or 11 KB as base64.
 //!
 //! While slots are planned to move, `slot_targets` has the target of each slot, in the same form as
 //! `slot_owners`, and `slots_planned` says how many slots the plan moves in total. `pace` is left
@@ -36,7 +36,7 @@ use crate::shard_map::{
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
 
-/// The value of `carp`: the version of the JSON format.
+/// The version of the JSON format, stored in the field `carp`.
 pub const VERSION: u32 = 2;
 
 /// The maximum length of the JSON input, in bytes. The largest possible shard map is shorter.
@@ -345,9 +345,9 @@ impl ShardMap {
     }
 
     /// Creates a shard map from hand-written JSON: `carp`, `name` and `members` are enough, and a
-    /// member needs only its `id`. Computes the slot owners (one pseudo-random draw for each slot
-    /// and member; see [`crate::slots`]). The default epoch is 1. A text that has slot owners is an
-    /// existing map, and is read as by [`ShardMap::from_json`].
+    /// member needs only its `id`. Computes the slot owners, which takes one hash for each pair of
+    /// slot and member (see [`crate::slots`]). The default epoch is 1. A text that lists slot
+    /// owners describes an existing map, and is passed to [`ShardMap::from_json`].
     ///
     /// ```
     /// let text = br#"{"carp":2,"name":"kv","members":[{"id":"one"},{"id":"two","weight":3}]}"#;
@@ -373,12 +373,12 @@ impl ShardMap {
     }
 
     /// Reads a map that should replace this one. The text sets only the targets of the slots, never
-    /// their owners, because the data has to move first. If the text has a table of slots, the
-    /// targets are taken from there. If it lists only members, the targets are computed with the
-    /// fewest moves. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current value. A
-    /// missing epoch counts as 1, so the text is refused if this map's epoch is above 1. The caller
-    /// still has to pass the result to [`ShardMap::replace`], which checks whether the result may
-    /// replace this map.
+    /// their owners, because the data has to move first. If the text is a complete map (it has
+    /// `slot_owners`), its targets are used. If it lists only members, the targets are computed
+    /// with the fewest moves. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current
+    /// value. A missing epoch counts as 1, so the text is refused if this map's epoch is above 1.
+    /// The caller still has to pass the result to [`ShardMap::replace`], which checks whether the
+    /// result may replace this map.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = read(bytes)?;
         let complete = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
@@ -400,7 +400,7 @@ impl ShardMap {
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
         updated.pace = parsed.pace.unwrap_or(self.pace);
         let members = members(parsed.members)?;
-        // A text that describes the current map must not change it, and planning again could.
+        // If the text describes the current map, do not plan again: that could change the targets.
         let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
         if epoch != self.epoch || members != self.members || !has_same_targets {
             updated.retarget(members, targets)?;

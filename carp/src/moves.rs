@@ -1,6 +1,6 @@
 //! The steps by which slots move from one cluster (the source) to another (the destination), while
 //! the source serves them. Each step is an entry in the Raft log of one of the two clusters. This
-//! file has the rules for the steps; the keys themselves are the business of the store.
+//! file has the rules for the steps; the store handles the keys themselves.
 //!
 //! ```text
 //!  destination                                      source
@@ -38,7 +38,7 @@ pub struct MoveId {
     pub from: MemberId,
     /// The destination.
     pub to: MemberId,
-    /// Counts the imports of the destination, which has one at a time.
+    /// The destination's sequence number for this import. It runs one import at a time.
     pub number: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct Import {
     pub id: MoveId,
     /// The slots that the destination asks for. The source may leave out some of them.
     pub slots: Vec<Slot>,
-    /// Once all data has arrived: the slots that move, each with its present slot epoch.
+    /// The slots that move, each with its current slot epoch; `None` until all data has arrived.
     pub received: Option<Vec<(Slot, u32)>>,
 }
 
@@ -89,7 +89,7 @@ impl Export {
 /// that lags behind may report them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExportState {
-    /// The source serves the slots, and notes which keys change.
+    /// The source serves the slots, and tracks which keys change.
     Exporting,
     /// The source accepts no writes for the slots.
     Frozen,
@@ -116,9 +116,9 @@ pub enum CancelReason {
     NotPlanned,
     /// The slots were frozen for too long.
     FrozenTooLong,
-    /// The source has no room to note more changed keys.
+    /// More keys changed during the copy than the source can track.
     TooManyChanges,
-    /// The lease with this id ties the slots to other slots.
+    /// The lease with this id has keys outside its own slot, so the slots involved cannot move.
     Lease(u64),
 }
 
@@ -143,14 +143,14 @@ impl fmt::Display for CancelReason {
 
 /// The steps at the destination.
 impl Ownership {
-    /// The open import.
+    /// The import in progress, if any.
     pub fn import(&self) -> Option<&Import> {
         self.moves.import.as_ref()
     }
 
     /// Chooses the next import, of at most `slots_max` slots. `None` if an import is open, or no
-    /// slot can be imported now. Successive calls take turns among the sources and among their
-    /// slots, so that a move that fails does not hold up the others.
+    /// slot can be imported now. Successive imports rotate through the sources and their slots, so
+    /// that a failing move does not block the others.
     pub fn next_import(&self, slots_max: usize) -> Option<(MoveId, Vec<Slot>)> {
         let number = self.moves.last_import.checked_add(1).filter(|_| self.import().is_none())?;
         let mut moves = self.map.moves();
@@ -262,10 +262,11 @@ impl Ownership {
         export.flat_map(|(_, it)| &it.slots).map(|slot| (*slot, self.owner(*slot).1)).collect()
     }
 
-    /// Begins to export those of the `wanted` slots that may move, or cancels the move if there are
-    /// none. `epoch` is that of the destination's map: if this cluster's map is older and does not
-    /// plan the move yet, nothing happens. Nor does it if the request is so old that this cluster
-    /// may have forgotten the move. `lease_of` names a lease that keeps a slot from moving.
+    /// Begins to export the `wanted` slots that are allowed to move, or cancels the move if there
+    /// are none. `epoch` is the epoch of the destination's map. Does nothing if this cluster's map
+    /// is older and does not plan the move yet. Also does nothing if the request is so old that
+    /// this cluster may have forgotten the move. `lease_of` returns the id of a lease that keeps a
+    /// slot from moving, if there is one.
     pub fn begin_export(
         &mut self,
         id: &MoveId,
@@ -311,8 +312,8 @@ impl Ownership {
         let exported = self.exported(id);
         let frozen = self.open_export(id).filter(|export| export.state == ExportState::Frozen);
         let Some(export) = frozen else {
-            // If the move has not ended, this cluster was restored from a backup that is older
-            // than the freeze.
+            // Either the move has ended, and `cancel` does nothing, or this cluster was restored
+            // from a backup that was taken before the freeze.
             return self.cancel(id, CancelReason::NotPlanned);
         };
         export.end(ExportState::Released { revision });

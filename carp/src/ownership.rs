@@ -1,7 +1,7 @@
 //! Tracks which slots (hash buckets of keys) one cluster serves. Each cluster keeps its `Ownership`
 //! in its own Raft log, and checks it whenever it applies a write or answers a read.
 //!
-//! The owner of a slot changes in the logs of the two clusters between which the slot moves
+//! When a slot moves, the new owner is first recorded in the logs of the source and the destination
 //! ([`crate::moves`]). The shard map is updated afterwards. Until then, these two clusters know
 //! more than the map, and remember the new owner as *unpublished*. The slot epoch, which rises with
 //! each new owner, tells which information is newer.
@@ -33,7 +33,7 @@ pub struct Ownership {
     pub(crate) moves: MoveRecords,
     /// The state of each slot, derived from the fields above.
     slots: Vec<SlotState>,
-    /// For each kind of state, the number of slots that are in it.
+    /// The number of slots in each state.
     counts: [usize; SlotState::ALL.len()],
     slots_digest: u64,
 }
@@ -51,8 +51,9 @@ pub(crate) struct MoveRecords {
     pub import: Option<Import>,
     /// For each destination, the last export to that destination.
     pub exports: BTreeMap<MemberId, Export>,
-    /// The epoch of the last map that has removed a destination from `exports`. A request from
-    /// before that map may belong to a move that has ended and is forgotten.
+    /// When a map removes a member, its entry in `exports` is dropped. This is the epoch of the
+    /// last map that dropped an entry. A request with an older epoch may belong to a finished move
+    /// that this cluster no longer remembers.
     #[serde(default)]
     pub exports_known_since: Epoch,
 }
@@ -62,7 +63,7 @@ pub(crate) struct MoveRecords {
 pub enum SlotState {
     /// This cluster serves the slot.
     Serving,
-    /// This cluster serves the slot, and notes which keys change, while another one copies them.
+    /// This cluster serves the slot and tracks which keys change, while another cluster copies it.
     Exporting,
     /// This cluster answers reads. Writes wait for the end of the move.
     Frozen,
@@ -151,9 +152,10 @@ impl std::error::Error for MapRefused {}
 
 impl Ownership {
     /// Returns the ownership of `cluster` after it installs `map` in place of `current`; `Ok(None)`
-    /// if `map` is already in force. Without a `current` map the cluster serves every slot. Only in
-    /// that case `count_keys` is called: it receives one flag per slot, and returns the number of
-    /// keys in the flagged slots.
+    /// if `map` is already in force. A cluster without a `current` map has served every slot so
+    /// far, so its first map is refused if the cluster would lose keys. `count_keys` is called only
+    /// for this check: it receives one flag per slot, and returns the number of keys in the flagged
+    /// slots.
     ///
     /// # Errors
     /// Why the map is refused.
@@ -184,7 +186,7 @@ impl Ownership {
         let (me, map, is_member) = (&self.cluster, Arc::clone(&next.map), next.is_member());
         let MoveRecords { unpublished, leftovers, .. } = &mut next.moves;
         unpublished.retain(|slot, (owner, slot_epoch)| {
-            // A cluster that is not a member any more has nothing to add to the map.
+            // A cluster that is no longer a member has nothing left to publish.
             let is_settled = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
             let is_owner_gone = map.member(owner).is_none();
             // The new owner serves the slot, or is lost for good. In both cases our keys are
@@ -197,8 +199,8 @@ impl Ownership {
             }
             !is_settled
         });
-        // A map takes away a slot that we serve only if this cluster was forgotten, or was restored
-        // from a backup that is older than the move of the slot.
+        // A map takes away a slot that we serve only if this cluster was declared lost
+        // (`ShardMap::forget`), or was restored from a backup taken before the slot moved.
         let is_taken = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
         let taken: Vec<Slot> = map.slots().all().filter(is_taken).collect();
         next.moves.leftovers.extend(taken);
@@ -217,7 +219,7 @@ impl Ownership {
             }
         }
         // Once an import is ready, the source may have released the slots. Then only the source can
-        // say how the move ends, unless it was forgotten.
+        // say how the move ends, unless one of the two clusters has left the map.
         let is_over = |import: &mut Import| match import.is_ready() {
             true => !is_member || map.member(&import.id.from).is_none(),
             false => !is_planned(&import.slots, &import.id.from, me),

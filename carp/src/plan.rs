@@ -4,8 +4,8 @@
 //!    left go one by one to the members with the largest remainders.
 //! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`], a
 //!    pseudo-random number derived from the member and the slot).
-//! 3. Each free slot goes to the member with the lowest cost / weight among those below their
-//!    quota.
+//! 3. Each free slot goes to a member that is below its quota: the one with the lowest ratio of
+//!    cost to weight.
 //!
 //! So a slot moves only if its owner has more slots than its quota.
 //!
@@ -127,15 +127,15 @@ pub struct Plan {
     pub(crate) base_epoch: Epoch,
     /// The members after the change.
     pub(crate) members: Vec<Member>,
-    /// For each slot the index of its owner in `members` before the change.
+    /// The owner of each slot before the change, as an index into `members`.
     pub(crate) owners_before: Vec<u16>,
-    /// For each slot the index of its owner in `members` after the change.
+    /// The owner of each slot after the change, as an index into `members`.
     pub(crate) slot_owners: Vec<u16>,
     pub(crate) moves: Vec<Move>,
 }
 
 impl Plan {
-    /// All moves, ordered by the member that gives slots up, then by the one that gets them.
+    /// All moves, ordered by source, then by destination.
     pub fn moves(&self) -> &[Move] {
         &self.moves
     }
@@ -190,7 +190,7 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
 }
 
 /// The number of slots each member should own. `held` lists how many slots each member owns now.
-/// The quotas add up to the number of slots, or are all 0 if no contender has weight.
+/// The quotas add up to the number of slots, or are all 0 if every weight is 0.
 pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> Vec<usize> {
     assert_eq!(contenders.len(), held.len(), "one number of held slots for each contender");
     let total: u64 = contenders.iter().map(|one| u64::from(one.weight)).sum();
@@ -218,7 +218,7 @@ pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> 
     quotas
 }
 
-/// The new owner of each slot, as an index into `contenders`; `None` if no contender has weight.
+/// The new owner of each slot, as an index into `contenders`; `None` if every weight is 0.
 /// `owners` lists the current owners, `None` for a free slot.
 ///
 /// Running time: one logarithm for each slot of a member above its quota, and one hash

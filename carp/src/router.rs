@@ -85,9 +85,9 @@ pub struct Target<'a> {
 pub struct Router {
     map: ShardMap,
     /// The owners that `slot_owners` refers to: first the members of the map in their order, then
-    /// clusters that only redirects have named.
+    /// clusters that are known only from redirects.
     owners: Vec<Owner>,
-    /// For each slot the index of its owner in `owners`.
+    /// The owner of each slot, as an index into `owners`.
     slot_owners: Vec<u16>,
     slot_epochs: Vec<u32>,
     /// The largest map epoch seen in a server's answer.
@@ -151,7 +151,7 @@ impl Router {
         self.newest_epoch = self.newest_epoch.max(epoch);
     }
 
-    /// Whether an answer has named a larger epoch than that of the copy. The caller must also
+    /// Whether a server has reported a newer epoch than the copy has. The caller must also
     /// refresh the copy after [`Router::ttl_s`].
     pub fn needs_refresh(&self) -> bool {
         self.map.epoch < self.newest_epoch

@@ -1,4 +1,4 @@
-//! The slot of a key, and how the members rank for a slot. Hashes and integer logarithms only.
+//! Maps a key to its slot, and ranks the members for a slot, using only integer arithmetic.
 //!
 //! A key is hashed to one of 2^bits slots. For each slot every member has a pseudo-random *draw*,
 //! made from the hashes of the slot and the member; the weighted draws rank the members for the
@@ -7,7 +7,7 @@
 //! [`crate::plan`], because the ranking alone would load the members unevenly.
 //!
 //! XXH64 is fast and mixes well, but it uses no secret: whoever can choose keys can put all of them
-//! into one slot. Each shard map names its scheme, so a later scheme can use a hash with a secret.
+//! into one slot. Each shard map names its scheme, so a later scheme can use a keyed hash.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -20,10 +20,10 @@ use twox_hash::XxHash64;
 /// map.
 pub const SCHEME: &str = "xxh64-log-quota-1";
 
-/// The largest weight of a member. A logarithm times this weight still fits into 64 bits.
+/// The largest weight of a member. Any result of `neg_log2` times this weight fits into 64 bits.
 pub const WEIGHT_MAX: u32 = 1 << 25;
 
-/// Fraction bits of [`neg_log2`].
+/// The number of fractional bits in the fixed-point result of [`neg_log2`].
 const FRACTION_BITS: u32 = 32;
 
 /// The number of a slot, from 0. A slot is a part of the key space: it has one owner and moves as a
@@ -128,8 +128,8 @@ pub fn draw(slot: Slot, member_hash: u64) -> u64 {
     mix64(slot_hash(slot) ^ member_hash)
 }
 
-/// -log2(`draw` / 2^64) with 32 fraction bits, rounded up: from 1 to 2^38. A `draw` of 0 counts
-/// as 1.
+/// Computes -log2(`draw` / 2^64) as a fixed-point number with 32 fractional bits, rounded up. The
+/// result is from 1 to 2^38. A `draw` of 0 counts as 1.
 ///
 /// The member with the smallest -log(u) / w wins a slot, where u is its draw and w its weight. That
 /// quotient is exponentially distributed with rate w, so each member wins slots in proportion to
@@ -180,8 +180,8 @@ impl<'a> Contender<'a> {
         Contender { id, hash: member_hash(id), weight }
     }
 
-    /// The negative logarithm of this member's draw for `slot`. The member with the lowest cost /
-    /// weight ranks first.
+    /// The negative logarithm of this member's draw for `slot`. The member with the lowest ratio of
+    /// cost to weight ranks first.
     pub fn cost(&self, slot: Slot) -> u64 {
         neg_log2(draw(slot, self.hash))
     }
@@ -195,8 +195,8 @@ pub fn compare(a: (&Contender<'_>, u64), b: (&Contender<'_>, u64)) -> Ordering {
 }
 
 /// The best contender among `candidates` (indexes into `contenders`), in the order of [`rank`];
-/// `None` if there are no candidates. Faster than `rank`: it computes the logarithm only of
-/// candidates that can still win.
+/// `None` if there are no candidates. Faster than `rank`: it skips the exact logarithm for
+/// candidates that cannot win.
 pub fn best(
     slot: Slot,
     contenders: &[Contender<'_>],

@@ -21,8 +21,8 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Compares the counts of the members with their weights. Members without weight are ignored.
-    /// `None` if no member has weight, all counts are 0, or the two lists differ in length.
+    /// Compares the counts of the members with their weights. Members of weight 0 are ignored.
+    /// `None` if all weights are 0, all counts are 0, or the two lists differ in length.
     ///
     /// ```
     /// let spread = carp::spread::Spread::of(&[30, 10], &[1, 1]).unwrap();
@@ -171,9 +171,9 @@ pub fn splitmix64(number: u64) -> u64 {
     x ^ x >> 31
 }
 
-/// The regularized upper incomplete gamma function Q(a, x) for 0 < a, 0 < x. Uses the series for x
-/// < a + 1 and the continued fraction (Lentz's method) otherwise, because each converges quickly in
-/// that range.
+/// The regularized upper incomplete gamma function Q(a, x) for 0 < a, 0 < x. Uses the series if
+/// `x < a + 1` and the continued fraction (Lentz's method) otherwise, because each converges
+/// quickly in that range.
 fn upper_gamma(a: f64, x: f64) -> f64 {
     // Enough for values of `a` up to a few thousand; both loops usually end much earlier.
     const STEPS_MAX: u32 = 10_000;
@@ -245,8 +245,8 @@ mod tests {
             let ours = chi2_tail(chi2, degrees);
             assert!((ours / p - 1.0).abs() < 2e-3, "{degrees} {chi2}: {ours}, not {p}");
         }
-        // For two degrees of freedom there is a closed form. The values lie on both sides of chi2 =
-        // 4, where `upper_gamma` switches from the series to the continued fraction.
+        // For two degrees of freedom there is a closed form. The values lie on both sides of
+        // `chi2 = 4`, where `upper_gamma` switches from the series to the continued fraction.
         for chi2 in [0.01f64, 1.0, 3.9, 4.1, 20.0, 200.0] {
             assert!((chi2_tail(chi2, 2) / (-chi2 / 2.0).exp() - 1.0).abs() < 1e-11, "{chi2}");
         }

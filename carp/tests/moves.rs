@@ -1,4 +1,4 @@
-//! Tests the steps by which slots move between clusters: first in short stories, then in a random
+//! Tests the steps by which slots move between clusters: first in short scenarios, then in a random
 //! model in which maps and steps arrive late, twice or never.
 
 use carp::moves::{CancelReason, ExportState, MoveId};
@@ -43,7 +43,7 @@ struct Story {
 }
 
 impl Story {
-    /// The move after so many of its six steps.
+    /// The scenario after the first `steps` of the six steps of the move.
     fn after(steps: usize) -> Story {
         let mut map = first_map();
         map.start_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
@@ -211,13 +211,13 @@ enum Step {
     TimeOut,
 }
 
-/// Four clusters. The data of a slot is the number of writes to it.
+/// A model of four clusters. A slot's data is just a counter of the writes to it.
 struct Model {
     maps: Vec<ShardMap>,
     clusters: [Ownership; 4],
     data: [[u32; SLOTS]; 4],
     is_lost: [bool; 4],
-    /// What the owner of each slot must have; `None` after the slot was lost with a cluster.
+    /// The counter that each slot's owner must have; `None` after the slot was lost with a cluster.
     written: [Option<u32>; SLOTS],
     /// Each of these steps may be taken at any time, any number of times.
     sent: Vec<(MoveId, Step)>,
@@ -252,7 +252,7 @@ impl Model {
         self.living().into_iter().filter(serves).collect()
     }
 
-    /// Makes the next map, if `change` says that it has succeeded.
+    /// Applies `change` to the newest map, and adds the result if it succeeded with a new epoch.
     fn change_map(&mut self, change: impl FnOnce(&mut ShardMap) -> bool) -> bool {
         let mut map = self.newest().clone();
         let has_changed = change(&mut map) && map.epoch() != self.newest().epoch();
@@ -279,7 +279,7 @@ impl Model {
         }
     }
 
-    /// A member is forgotten only after it has failed, and after all gains have been published.
+    /// A member is forgotten only after it has failed, and after all completed moves are published.
     fn forget(&mut self, who: usize) {
         self.living().into_iter().for_each(|who| self.publish(who));
         if self.change_map(|map| map.forget(&id(NAMES[who])).is_ok()) {
@@ -293,7 +293,7 @@ impl Model {
         }
     }
 
-    /// The step that a destination wants next.
+    /// The next step that cluster `who` would take as a destination.
     fn next_step(&self, who: usize) -> Option<(MoveId, Step)> {
         let own = &self.clusters[who];
         let Some(import) = own.import() else {
@@ -374,7 +374,7 @@ impl Model {
         }
     }
 
-    /// Checks each slot, and then writes to it if its owner accepts that.
+    /// Checks each slot, and then writes to it if a cluster accepts writes for it.
     fn check_and_write(&mut self) {
         for (at, slot) in self.newest().slots().all().enumerate() {
             let servers = self.servers(slot);

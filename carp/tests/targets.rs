@@ -73,8 +73,8 @@ fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is
     assert_eq!(map.forget(&id("b")), Err(PlanError::NoActiveMember));
 }
 
-/// Such a member may serve slots that are not published yet. Without the member, their previous
-/// owner would drop its keys, as it does for a forgotten member.
+/// The target of a move may already serve slots that are not published yet. If it left the map, the
+/// previous owner would treat it as lost, and drop its own copy of the keys.
 #[test]
 fn a_member_to_which_slots_move_is_neither_removed_nor_left_out() {
     let map = growing();

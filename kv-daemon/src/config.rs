@@ -40,7 +40,7 @@ Write and read a key, on any node:
 #[command(name = "kv-daemon", version, about = None, before_help = EXAMPLES)]
 pub struct Flags {
     /// The name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ - starting with a letter or
-    /// digit. Default: the name stored in --data-dir, or node-PORT if that is new
+    /// digit. Default: the name stored in --data-dir, or node-PORT for a new data directory
     #[arg(long, visible_alias = "node-id", env = "KV_ID", value_name = "NAME")]
     pub id: Option<String>,
 
@@ -66,7 +66,8 @@ pub struct Flags {
     #[arg(long, env = "KV_BIND_ADDRESS", value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
     pub bind_address: Option<String>,
 
-    /// A new node without --peers and --join forms a cluster of its own, with or without this flag
+    /// Start a cluster of one node. Optional: a new node without --peers and --join does this
+    /// anyway
     #[arg(long, env = "KV_BOOTSTRAP", conflicts_with_all = ["peers", "join"])]
     pub bootstrap: bool,
 
@@ -231,9 +232,9 @@ pub struct HttpLimits {
     /// The maximum size of the request line and headers together, in bytes. Default: 32 KiB. A key
     /// of 4096 bytes fits, even if each byte is percent-encoded.
     pub head_bytes_max: usize,
-    /// The memory for all large uploads together, in bytes, and the same again for all large JSON
-    /// responses. Default: 512 MiB, and at least twice the maximum size of a value. Requests beyond
-    /// it get a 429 response.
+    /// The memory budget for all large uploads together, in bytes. Large JSON responses have a
+    /// separate budget of the same size. Default: 512 MiB, or twice the maximum size of a value if
+    /// that is more. Requests that exceed a budget get a 429 response.
     pub bodies_bytes_max: u64,
 }
 
@@ -356,8 +357,8 @@ impl Config {
         }
     }
 
-    /// The address at which clients and other nodes reach this node. `port` is the actual port if
-    /// the setting is 0.
+    /// The address at which clients and other nodes reach this node. `port` is the port that the
+    /// node actually listens on, which differs from `--port` if that is 0.
     pub fn advertised(&self, port: u16) -> String {
         own_address(&self.flags.host, port, self.flags.advertise.as_deref())
             .expect("from_flags checked the host and --advertise")

@@ -1,6 +1,6 @@
 //! Settings from files: `--config-path FILE` with JSON, and `--env-file FILE` with lines like
-//! `KV_PORT=8001`. They become flags in front of those on the command line. A flag takes precedence
-//! over its environment variable, the variable over the files, and a file over the default.
+//! `KV_PORT=8001`. The settings are converted to flags and inserted before the command-line flags.
+//! The precedence, highest first: command line, environment variables, files, defaults.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -10,10 +10,12 @@ use serde_json::{Map, Value};
 
 use crate::config::Flags;
 
-/// The environment variable that names a fallback directory for relative paths that do not exist.
+/// If a file with a relative path is not found, it is looked up in the directory that this
+/// environment variable names.
 const CONF_DIR: &str = "KV_CONF_DIR";
 
-/// Replaces the flags that name files by the settings in these files. The error says what is wrong.
+/// Replaces `--config-path FILE` and `--env-file FILE` with the settings in those files. The error
+/// says what is wrong.
 pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>, String> {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_default();

@@ -16,8 +16,8 @@
 //! `observe` reports status and metrics. `watches` wakes the clients that follow changes, and
 //! `upkeep` proposes maintenance commands, such as ending expired leases. A process starts in
 //! `program`, checks its flags in `config` and `preflight`, and runs the node in `run`. `recover`
-//! and `inspect` work on the files of stopped nodes. The rules of Raft are in `raft-core`, those
-//! for serving a request in `kv-service`.
+//! and `inspect` work on the files of stopped nodes. The Raft logic is in `raft-core`, and the
+//! logic for serving a request is in `kv-service`.
 
 pub mod cluster;
 pub mod config;

@@ -166,15 +166,16 @@ impl KvNode {
         self.serving.get()
     }
 
-    /// Like [`serving`](KvNode::serving). The error is why the Raft node has not started yet, or
+    /// Like [`serving`](KvNode::serving). The error says why the Raft node has not started yet, or
     /// why its data must not be used.
     pub fn require_serving(&self) -> Result<&Serving, Reason> {
         let serving = self.started_raft()?;
         self.refusal(serving, &serving.handle.status()).map_or(Ok(serving), Err)
     }
 
-    /// Why the data of this node must not be used: it was removed from its cluster; or it has just
-    /// started a new cluster, because its disk was lost, and its former cluster expects it.
+    /// Why this node's data must not be used, if there is a reason. Either the node was removed
+    /// from its cluster, or it lost its disk and formed a new cluster while its former cluster
+    /// still lists it as a member.
     fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
         // Check this only if the current process formed the cluster. A node of a cluster formed
         // earlier may simply have the address of a former member of the other cluster.
@@ -278,7 +279,7 @@ impl KvNode {
         };
         let status = self.serving().map(|serving| serving.handle.status());
         // Report the committed membership: a node that sees itself listed joins the cluster for
-        // good, so that membership must never be truncated.
+        // good, so it must not see a membership that could still be rolled back.
         let set = status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
         self.hello_as(me, NodeState::Formed { cluster }, set, configured_peers)
     }
@@ -402,7 +403,7 @@ impl KvNode {
         }
     }
 
-    /// Counts the call if it has waited for a move.
+    /// Counts the call in the `held` metric if it had to wait for a slot move.
     #[inline]
     fn count_held(&self, call: &Call) {
         if call.has_waited_for_move() {
@@ -570,8 +571,8 @@ impl Serving {
         Some(Reason::Removed { others })
     }
 
-    /// When this node last heard from a leader, even if that leader is lost now. On the leader:
-    /// when it last heard from a quorum.
+    /// When this node last heard from a leader, even if it has no leader now. On the leader: when
+    /// it last heard from a quorum.
     pub fn contact(&self, status: &NodeStatus) -> Option<Time> {
         if let Some(contact) = status.core.contact {
             self.last_contact.fetch_max(contact.0, Ordering::Relaxed);
@@ -598,7 +599,7 @@ async fn watch_events(node: Arc<KvNode>, mut events: raft_core::node::EventRecei
     let record_role = |term: Term, role, leader: Option<NodeId>| {
         node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
     };
-    // A single node has elected itself before anybody could listen.
+    // In a single-node cluster, the node elected itself before we subscribed to its events.
     let Status { term, role, leader, .. } = handle.status().core;
     record_role(term, role, leader);
     let mut last_won_term = None;

@@ -1,6 +1,6 @@
-//! How much memory the keys and values may take, and how much they take. Every write checks the
-//! quota, so the usage is kept as an estimate in one atomic counter, which the background task in
-//! `upkeep.rs` corrects regularly.
+//! The memory limit for keys and values, and their current usage. Every write checks the quota, so
+//! the usage is only an estimate, kept in one atomic counter. The background task in `upkeep.rs`
+//! corrects it regularly.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -28,7 +28,8 @@ impl Quota {
         self.bytes_max <= self.used.load(Ordering::Relaxed).saturating_add(bytes)
     }
 
-    /// Counts a write that is let through, until the next [`update`](Quota::update).
+    /// Adds an accepted write to the estimate. The next [`update`](Quota::update) replaces the
+    /// estimate with the real usage.
     pub fn add(&self, bytes: u64) {
         self.used.fetch_add(bytes, Ordering::Relaxed);
     }

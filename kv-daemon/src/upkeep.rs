@@ -36,7 +36,8 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
             tokio::time::sleep(INTERVAL).await;
         }
         has_more = false;
-        // A client that watches a range of keys has to open a watch in each cluster.
+        // A client that watches a range needs one watch per cluster. So end all watches when the
+        // set of clusters changes, to make the clients reopen them.
         if clusters != clusters_now() {
             clusters = clusters_now();
             node.watches.end_all();

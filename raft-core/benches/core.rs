@@ -263,8 +263,8 @@ impl<N: BenchNode> Trio<N> {
     }
 }
 
-/// Settings with which the core never asks for a snapshot and keeps no entries before one. The
-/// benchmark compacts the logs itself, in `compact_logs`.
+/// Settings with which the core never asks for a snapshot and keeps no entries that a snapshot
+/// covers. The benchmark compacts the logs itself, in `compact_logs`.
 fn config(id: NodeId) -> Config {
     Config {
         snapshot_entries: u64::MAX,

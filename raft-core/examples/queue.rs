@@ -2,7 +2,7 @@
 //! and taken, and still each job is handed out exactly once.
 //!
 //! A submission may end without a known outcome. So each client numbers its commands, and the state
-//! remembers the last one of each client with its reply: then repeating a command does no harm.
+//! remembers each client's last command number and reply. This makes it safe to repeat a command.
 //!
 //! `cargo run --example queue`
 
@@ -56,7 +56,7 @@ impl TypedState for Queue {
     }
 }
 
-/// A client has one command under way at a time. Its name is never used again after it has ended.
+/// A client has one command under way at a time. A client's name must never be reused.
 struct Client {
     name: &'static str,
     commands: u64,

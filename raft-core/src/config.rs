@@ -20,8 +20,8 @@ pub struct Config {
     pub heartbeat: Duration,
     /// The shortest election timeout. Each timeout is random, between this and twice this. Default
     /// 400 ms. With a shorter timeout, leaders with slow disks or long pauses are replaced
-    /// needlessly. A longer timeout delays replacing a crashed leader when no closed connection
-    /// reveals the crash.
+    /// needlessly. With a longer timeout, a crashed leader is replaced later, unless a closed
+    /// connection reveals the crash.
     pub election_timeout_min: Duration,
     /// The maximum payload bytes of one append message. Default 1 MiB; can be set to at most 32
     /// MiB. A larger entry is sent alone. A smaller limit means more messages; a larger limit means
@@ -40,7 +40,7 @@ pub struct Config {
     pub uncommitted_bytes_max: u64,
     /// The maximum entry bytes handed out to apply at once. Default 64 KiB. A smaller limit needs
     /// more rounds of the node's event loop. With a larger limit, messages wait longer while a long
-    /// log is replayed, because a thousand small entries take about a millisecond.
+    /// log is replayed (applying a thousand small entries takes about a millisecond).
     pub apply_bytes_max: u64,
     /// The maximum number of reads that wait for a heartbeat round or for an answer of the leader.
     /// Default 65,536. Beyond this, reads are refused as `Busy`.
@@ -52,13 +52,13 @@ pub struct Config {
     /// A snapshot is also due when the log since the last snapshot holds this many entries, unless
     /// this node is sending a snapshot to a member. Default 1,000,000.
     pub snapshot_entries: u64,
-    /// How many bytes of log before a new snapshot are kept for slow followers. Default 16 MiB.
-    /// With a smaller value, a follower that was offline needs a whole snapshot sooner. A larger
-    /// value uses more memory.
+    /// After a snapshot, this many bytes of the log that it covers are kept for slow followers.
+    /// Default 16 MiB. With a smaller value, a follower that was offline needs a whole snapshot
+    /// sooner. A larger value uses more memory.
     pub retained_bytes_min: u64,
-    /// How many bytes of log before a new snapshot a leader keeps while a follower is catching up.
-    /// Default 256 MiB. With a smaller value and heavy writes, a follower that has just received a
-    /// snapshot may immediately need another. A larger value uses more memory.
+    /// While a follower is catching up, a leader keeps up to this many bytes of the log that a new
+    /// snapshot covers. Default 256 MiB. With a smaller value and heavy writes, a follower that has
+    /// just received a snapshot may immediately need another. A larger value uses more memory.
     pub retained_bytes_max: u64,
     /// How many bytes of a snapshot are sent in one message. Default 1 MiB; can be set to at most
     /// 32 MiB.
@@ -88,7 +88,7 @@ impl Config {
         }
     }
 
-    /// The first rule that the settings break; `None` when they are valid.
+    /// Validates the settings. Returns the first error, or `None` if they are valid.
     pub fn first_error(&self) -> Option<&'static str> {
         if self.heartbeat.is_zero() {
             return Some("the heartbeat must be longer than zero");

@@ -1,8 +1,8 @@
 //! Writes the log of a replica (layer 3). A [`LogWriter`] carries out all waiting writes in one
 //! batch with one sync. It requests the next segment (log file) in advance, and keeps the writes
-//! while the disk is full. When no more writes come, it appends an empty batch, which proves to
-//! recovery after a restart that the last real batch was synced. A [`PieceReader`] reads snapshots
-//! for followers and for our own state machine.
+//! while the disk is full. When no more writes come, it appends an empty batch, so that recovery
+//! can tell that the last real batch was synced. A [`PieceReader`] reads snapshots for followers
+//! and for our own state machine.
 //!
 //! Neither uses a thread or a clock: the threads of a node and the simulator run the same code, and
 //! pass in the time. Results for the replica are returned as [`Input`]s. Any failure other than a
@@ -100,8 +100,8 @@ impl LogWriter {
     }
 
     /// Does what is due now: writes `writes` and all earlier waiting writes in one batch with one
-    /// sync, or writes the empty batch. Writes must come in the order of their ids. With `closing`
-    /// nothing is postponed, and what cannot be written now is given up.
+    /// sync, or writes the empty batch. Writes must come in the order of their ids. If `closing` is
+    /// set, nothing is postponed, and writes that cannot be made now are abandoned.
     pub fn work(
         &mut self,
         now: Time,
@@ -183,7 +183,7 @@ fn retry_time(now: Time, error: &StorageError) -> Time {
     now + RETRY_AFTER
 }
 
-/// Whether the next attempt may be made, if `retry_at` is set after a failed one.
+/// Whether an attempt is allowed now. `retry_at` is set only after a failed attempt.
 fn may_retry(retry_at: Option<Time>, now: Time) -> bool {
     retry_at.is_none_or(|at| at <= now)
 }

@@ -41,7 +41,7 @@ pub enum Body {
         /// The candidate's term when it sent the request, so that it can ignore answers to older
         /// requests.
         request_term: Term,
-        /// Set if the candidate is not a member: the last position that the sender of the answer
+        /// `Some` if the candidate is not a member. Holds the last position that the answering node
         /// knows to be committed.
         removed: Option<LogPosition>,
     },

@@ -5,8 +5,8 @@
 //!
 //! `StateMachine` has three required methods. Replicas that apply the same commands in the same
 //! order must reach the same state, so `apply` must not use a clock, a random source or anything
-//! else outside the state. `apply` cannot fail either: if the condition of a command does not hold,
-//! the reply says so, and a broken disk stops the whole node.
+//! else outside the state. `apply` returns no error. If the condition of a command does not hold,
+//! the reply says so. A disk failure stops the whole node.
 
 use std::error::Error;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! State machines with commands and replies of their own types, for states that fit into memory.
+//! State machines with typed commands and replies instead of bytes, for states that fit into
+//! memory.
 //!
 //! Implement [`TypedState`], wrap your state in a [`Typed`], and pass that to the node. This module
 //! encodes commands and snapshots; it never decides what a command does.
@@ -56,9 +57,9 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// # Size
 ///
 /// The node pauses while it takes a snapshot: it saves the state, and loads it once to check that
-/// the saved bytes are readable. This has to take much less than the election timeout (400 ms),
-/// which allows some tens of megabytes. For a larger state, implement [`StateMachine`], whose
-/// snapshots are streamed.
+/// the saved bytes are readable. The pause must be much shorter than the election timeout (400 ms).
+/// That limits the state to some tens of megabytes. For a larger state, implement [`StateMachine`],
+/// whose snapshots are streamed.
 ///
 /// # Changing the types later
 ///

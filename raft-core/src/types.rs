@@ -37,8 +37,8 @@ pub struct Term(pub u64);
 #[serde(transparent)]
 pub struct Index(pub u64);
 
-/// The index of an entry, and the term in which it was created. Two logs that hold the same
-/// position are equal up to it (thesis 3.5, Log Matching).
+/// The index of an entry, and the term in which it was created. If two logs contain the same
+/// position, they are identical up to that entry (thesis 3.5, Log Matching).
 ///
 /// Positions are ordered by Raft's "more up-to-date" (thesis 3.6.1): by term first, then by index.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ pub struct WriteId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// Identifies a request of an operator. Chosen by the sender, who never uses it twice.
+/// Identifies an administrative request. Chosen by the sender, who never uses it twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminRequestId(pub u64);
 

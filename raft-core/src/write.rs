@@ -44,8 +44,8 @@ pub enum SnapshotWrite {
     /// write its mark to the log. If the bytes do not match `meta`, nothing is installed, and the
     /// core is told so (`Event::InstallFailed`) before the write is reported as persisted.
     Install(SnapshotMeta),
-    /// A snapshot of our own state is durable: write its mark to the log. After that, the log up to
-    /// the previous snapshot may be removed.
+    /// A snapshot of our own state is durable: write its mark to the log. After that, the entries
+    /// that the previous snapshot covers may be removed.
     Mark(SnapshotMeta),
 }
 

@@ -1,12 +1,12 @@
-//! A machine's disk: raft-core's simulated disk, how long its calls take, and wrong files on it.
+//! A machine's disk. It adds latency, encryption and *wrong files* to raft-core's simulated disk.
 //!
 //! A wrong file replaces the correct one for a while, as if an operator had restored the
 //! wrong backup. The module `wrong_files` generates the wrong contents. This module replaces the
 //! file, durably, while no process runs on the disk. Only fully synced files are replaced, so a
 //! crash cannot change what the original file contains.
 //!
-//! The processes on an encrypted disk encrypt their files. Everything that happens to the disk,
-//! such as crashes and damage, happens to the encrypted files.
+//! On an encrypted disk, the processes encrypt their files before they write them. So crashes and
+//! damage affect the encrypted bytes.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -227,8 +227,9 @@ impl Deref for MachineDisk {
 }
 
 impl WrongFile {
-    /// Whether a node has to refuse to start with this file. Only a snapshot that contradicts
-    /// itself may be ignored instead, if an older snapshot and the log are there.
+    /// Whether a node has to refuse to start with this file. The only exception is an inconsistent
+    /// snapshot from a buggy program: the node may ignore it, if it has an older snapshot and the
+    /// log after that.
     pub fn must_be_refused(&self) -> bool {
         self.kind != FileKind::Snapshot || self.origin != Origin::BuggyProgram
     }

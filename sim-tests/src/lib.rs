@@ -8,8 +8,9 @@
 //! **To test a state machine of your own, see [`simulate`].** Add this crate to your
 //! `[dev-dependencies]`, by its path or Git address and with `default-features = false`.
 //!
-//! Marks are rare situations that some run must reach. Each module may use only the modules above
-//! it in this list (`tests/layers.rs` checks that):
+//! The marks in the diagram measure coverage: they are rare situations that some run must reach.
+//!
+//! Each module may use only the modules above it in this list (`tests/layers.rs` checks that):
 //!
 //! | module | contents |
 //! |---|---|

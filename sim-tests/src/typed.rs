@@ -20,8 +20,8 @@ const SEEDS_PER_RUN_MAX: usize = 1000;
 
 /// A state that [`simulate`] can test. Its replies must implement `Hash`.
 ///
-/// Equal states must save equal bytes, because that is how replicas are compared: use `BTreeMap`, not
-/// `HashMap`.
+/// Equal states must serialize to equal bytes, because replicas are compared by these bytes. So use
+/// `BTreeMap`, not `HashMap`.
 pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
     /// Builds a client command from 64 random bits.
     fn command(random: u64) -> Self::Command;
@@ -50,10 +50,11 @@ pub enum SimulationError {
     NoSuchSize(u8),
 }
 
-/// Runs `runs` simulations of a cluster that begins with `nodes` voters (1 to 7), and returns how many
-/// commands were acknowledged. Nodes crash, disks fail, the network is cut, and members change, while
-/// clients submit commands and read. It checks the rules of Raft, that all replicas have the same
-/// states and replies, that snapshots restore them, and [`Simulated::check`].
+/// Runs `runs` simulations of a cluster that begins with `nodes` voters (1 to 5, or 7), and returns
+/// how many commands were acknowledged. Nodes crash, disks fail, the network is cut, and members
+/// change, while clients submit commands and read. Each run checks the rules of Raft and
+/// [`Simulated::check`]. It also checks that all replicas have the same states and replies, and
+/// that a snapshot restores the same state.
 ///
 /// ```
 /// use raft_core::prelude::*;
@@ -87,7 +88,7 @@ pub enum SimulationError {
 /// ```
 ///
 /// The runs use the first seeds that give a cluster of this size, so every call makes the same
-/// runs. To examine a failure, repeat the call, with output from your `apply` or `check`.
+/// runs. To examine a failure, add print statements to your `apply` or `check` and repeat the call.
 ///
 /// # Errors
 ///

@@ -52,8 +52,8 @@ use targets::moves::{SAMPLE_MOVE, SampleMove};
 type Seed = (&'static str, &'static str, Vec<u8>);
 
 /// Checks that the seed files are current and that no input makes a target panic. This is a single
-/// test because allocations are measured for the whole process, so parallel tests would distort
-/// them.
+/// test because allocations are measured for the whole process, so parallel tests would distort the
+/// measurement.
 #[test]
 fn the_corpora_show_no_bug() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpora");

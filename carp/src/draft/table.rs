@@ -69,7 +69,7 @@ pub enum TableError {
     TooLong,
     /// Not UTF-8.
     NotText,
-    /// The first line is not that of a membership table.
+    /// The first line does not start with `Proxy Array Information/`.
     NotATable,
     /// The version is not 1.0.
     Version(String),

@@ -33,7 +33,7 @@ pub const URLS_MAX: usize = 8;
 /// The longest URL, in bytes.
 pub const URL_BYTES_MAX: usize = 256;
 
-/// The version of a shard map, from 1. Of two maps, the one with the larger epoch is newer.
+/// The version of a shard map, starting at 1. Of two maps, the one with the larger epoch is newer.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -207,7 +207,7 @@ pub struct SlotChange<'a> {
     pub to: &'a MemberId,
 }
 
-/// Which cluster owns which slot. Rules, in the order in which they are checked:
+/// Records which cluster owns which slot. Its invariants, in the order in which they are checked:
 ///
 /// - 1 to [`MEMBERS_MAX`] valid members with different names;
 /// - at least one of them is active;
@@ -220,11 +220,11 @@ pub struct ShardMap {
     pub(crate) seed: u64,
     pub(crate) ttl_s: u32,
     pub(crate) members: Vec<Member>,
-    /// For each slot the index of its owner in `members`.
+    /// The owner of each slot, as an index into `members`.
     pub(crate) slot_owners: Vec<u16>,
-    /// For each slot a number that rises whenever the slot gets another owner.
+    /// The epoch of each slot: a number that rises whenever the slot changes owner.
     pub(crate) slot_epochs: Vec<u32>,
-    /// For each slot the index of the member that it is planned to move to, or else of its owner.
+    /// Where each slot is planned to move, as an index into `members`; its owner if it stays.
     pub(crate) slot_targets: Vec<u16>,
     /// How many slots the last plan was going to move when it was started.
     pub(crate) slots_planned: u32,
@@ -236,7 +236,7 @@ impl ShardMap {
     pub const TTL_S: u32 = 60;
 
     /// A new map with one member, which owns every slot. It has 16,384 slots, seed 0 and epoch 1.
-    /// `name` has 1 to 128 of the characters of a [`MemberId`].
+    /// `name` follows the same rules as a [`MemberId`].
     pub fn new(name: &str, first: Member) -> Result<ShardMap, ShardMapError> {
         ShardMap::with_members(name, SlotBits::DEFAULT, 0, vec![first])
     }
@@ -312,8 +312,8 @@ impl ShardMap {
         counts
     }
 
-    /// The member that orders all changes of this map in its Raft log: the first one. So only one
-    /// cluster can make the next epoch. Requests for keys do not depend on the coordinator.
+    /// The first member. All changes of the map go through its Raft log, so only one cluster can
+    /// create the next epoch. Requests for keys do not depend on the coordinator.
     pub fn coordinator(&self) -> &Member {
         &self.members[0]
     }
@@ -374,9 +374,9 @@ impl ShardMap {
         })
     }
 
-    /// Gives the slots of a plan to their new owners at once, and increments the epoch. This suits
-    /// slots without data; see [`ShardMap::start_plan`] for others. The plan must have been made
-    /// for the current epoch of this map.
+    /// Gives the slots of a plan to their new owners at once, and increments the epoch. Use this
+    /// only if the slots hold no data; otherwise use [`ShardMap::start_plan`]. The plan must have
+    /// been made for the current epoch of this map.
     pub fn apply_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
         self.start_plan(plan)?;
         for slot in plan.moves.iter().flat_map(|it| &it.slots) {
@@ -459,7 +459,7 @@ impl ShardMap {
         Ok(())
     }
 
-    /// The members after a change, and for each slot the index of its present owner among them.
+    /// The members after a change, and the current owner of each slot as an index into that list.
     fn members_after(&self, change: Change) -> Result<(Vec<Member>, Vec<u16>), PlanError> {
         let mut members = self.members.clone();
         let mut owners = self.slot_owners.clone();
@@ -485,10 +485,11 @@ impl ShardMap {
             }
             Change::Remove(id) => {
                 let removed_at = index(&id)?;
-                let is_its = |(owner, target): &(&u16, &u16)| {
+                let involves_member = |(owner, target): &(&u16, &u16)| {
                     [**owner, **target].map(usize::from).contains(&removed_at)
                 };
-                let slots = self.slot_owners.iter().zip(&self.slot_targets).filter(is_its).count();
+                let pairs = self.slot_owners.iter().zip(&self.slot_targets);
+                let slots = pairs.filter(involves_member).count();
                 if 0 < slots {
                     return Err(PlanError::StillOwns { id, slots });
                 }

@@ -13,7 +13,7 @@ use crate::slots::Slot;
 pub struct Pace {
     /// How many bytes each member may send in a second; 0 for no limit.
     pub limit_bytes_per_s: u64,
-    /// Whether copying is suspended. A move whose data has been copied still ends.
+    /// Whether copying is suspended. A move whose data is already copied still completes.
     pub paused: bool,
 }
 
@@ -24,7 +24,7 @@ impl Default for Pace {
 }
 
 impl ShardMap {
-    /// Sets the members and the targets of a plan, and increments the epoch. The plan replaces the
+    /// Adopts the plan's members and slot targets, and increments the epoch. The plan replaces the
     /// moves that were planned before. It must have been made for the current epoch of this map.
     ///
     /// ```
@@ -85,7 +85,7 @@ impl ShardMap {
         self.pace
     }
 
-    /// Sets how fast slots move. Increments the epoch if that is a change.
+    /// Sets how fast slots move. Increments the epoch if the pace changes.
     pub fn set_pace(&mut self, pace: Pace) {
         if self.pace != pace {
             self.pace = pace;
@@ -93,8 +93,8 @@ impl ShardMap {
         }
     }
 
-    /// Plans no moves any more: each slot stays with its present owner. Increments the epoch if
-    /// that is a change. A slot that has just moved, but is not published yet, will move back.
+    /// Cancels all planned moves: each slot stays with its current owner. Increments the epoch if
+    /// any were planned. A slot that has just moved, but is not published yet, will move back.
     pub fn cancel_moves(&mut self) {
         if self.slot_owners != self.slot_targets {
             self.set_targets(self.slot_owners.clone());
@@ -142,7 +142,7 @@ impl ShardMap {
         let renumber = |at: u16| if lost < at { at - 1 } else { at };
         for (at, (kept, target)) in kept.iter().zip(&targets).enumerate() {
             if self.slot_owners[at] == lost {
-                // The lost member may have released the slot, which used the next slot epoch.
+                // Skip one slot epoch: the lost member may have used it to release the slot.
                 self.slot_epochs[at] = self.slot_epochs[at].saturating_add(2);
             }
             self.slot_owners[at] = renumber(kept.unwrap_or(*target));
@@ -168,7 +168,8 @@ impl ShardMap {
             None => Err(ShardMapError::OwnerMissing(self.members[usize::from(*owner)].id.clone())),
         };
         let owners = self.slot_owners.iter().map(renumber).collect::<Result<Vec<u16>, _>>()?;
-        // The target of a slot may serve it already, before that is published.
+        // Targets must stay members too: a target may already serve a slot that is not published
+        // yet.
         self.slot_targets.iter().try_for_each(|target| renumber(target).map(drop))?;
         let fewest_moves = || {
             let owners: Vec<Option<u16>> = owners.iter().copied().map(Some).collect();
@@ -189,7 +190,7 @@ impl ShardMap {
         self.members.iter().position(|member| member.id == *id).map(|at| at as u16)
     }
 
-    /// At the largest epoch, the changed map keeps its epoch, so every cluster refuses it.
+    /// Saturates at the maximum. The changed map then keeps its epoch, so every cluster refuses it.
     fn next_epoch(&mut self) {
         self.epoch.0 = self.epoch.0.saturating_add(1);
     }

@@ -7,8 +7,8 @@
 //!   `backup`;
 //! - clusters: `cluster`, `member`, `token`, `shard_map/`, `check`, `recover`, `serve`, `dev/`;
 //! - measurements: `bench/`, `distribution/`;
-//! - for people at a terminal: `shell`, `manual`. `aliases` accepts the command lines of similar
-//!   programs, and `hints` explains those that it does not accept.
+//! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
+//!   similar tools, and `hints` explains the commands that cannot be translated.
 //!
 //! The commands share `session` (the client and the global options), `output` (tables, plain text,
 //! JSON) and `exit` (exit codes). Requests and retries are in the library `kv_client`.

@@ -128,7 +128,7 @@ async fn wait_for_lock(
         has_key.set(true);
         let client = session.client.clone();
         let place = Place { client, prefix: prefix.to_owned(), key, revision: put.revision };
-        let is_free = place.key_before().await?.is_none();
+        let is_free = place.key_ahead().await?.is_none();
         let waited = async { if is_free { Ok(()) } else { place.wait().await } };
         match timeout(args.wait.unwrap_or(Duration::MAX), waited).await {
             Ok(waited) => waited.map(|()| place),
@@ -149,9 +149,9 @@ async fn wait_for_lock(
 impl Place {
     /// Waits until no older key is left.
     async fn wait(&self) -> Result<(), CliError> {
-        while let Some(before) = self.key_before().await? {
-            // The watch begins at the present revision of the key's owner, because the history
-            // before a move of the key stays with the previous owner.
+        while let Some(before) = self.key_ahead().await? {
+            // Start the watch at the current revision of the cluster that owns the key. If the key
+            // has moved, its earlier history stays with the previous owner.
             let then = vec![Operation::Get(before.clone())];
             let read = command::Command { then, ..Default::default() };
             let now = self.client.transaction(&read).await?;
@@ -176,7 +176,7 @@ impl Place {
     }
 
     /// The key just ahead of ours in the queue; `None` if ours is first.
-    async fn key_before(&self) -> Result<Option<Bytes>, CliError> {
+    async fn key_ahead(&self) -> Result<Option<Bytes>, CliError> {
         let prefix = Bytes::from(self.prefix.clone());
         let mut listing =
             self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });

@@ -1,5 +1,5 @@
-//! `kv member`, `kv leader` and `kv snapshot`: the members of one cluster, which of them leads, and
-//! the snapshot of one member.
+//! `kv member`, `kv leader` and `kv snapshot`: manage the members and the leader of one cluster,
+//! and make a member take a snapshot.
 
 use kv_client::{Error, ServerUrl};
 use serde_json::{Value, json};

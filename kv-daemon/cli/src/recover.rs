@@ -1,7 +1,6 @@
-//! `kv recover`: makes a new cluster from the data directories that are left when a majority of a
-//! cluster is lost for good. This file has the order of the steps and the messages for the user.
-//! The steps themselves are in the server, which knows the format of the files
-//! ([`StoppedCluster`]).
+//! `kv recover`: creates a new cluster from the surviving data directories, after a majority of the
+//! nodes is permanently lost. This file runs the steps in order and prints the messages. The server
+//! implements the steps ([`StoppedCluster`]), because it knows the file formats.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -67,7 +66,8 @@ pub struct Directory {
 pub struct StartCommands {
     /// The command for the node with the new directory.
     pub first: String,
-    /// One command for each other member of the old cluster, which starts with an empty directory.
+    /// One command for each other member of the old cluster. These members start with empty
+    /// directories.
     pub others: Vec<String>,
 }
 

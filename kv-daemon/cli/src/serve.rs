@@ -13,7 +13,7 @@ use crate::Serve;
 pub type ParentEnded = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// `kv dev up` sets this variable for its child processes. They then stop when their stdin is
-/// closed, which happens whenever and however the parent ends.
+/// closed, which happens when the parent exits, even if it is killed.
 pub const STOP_AT_EOF: &str = "KV_SERVE_UNTIL_EOF";
 
 /// Runs the server if the first argument is `serve`, and returns its exit code.

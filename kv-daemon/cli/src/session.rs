@@ -104,7 +104,7 @@ impl Session {
     }
 }
 
-/// Prints a request as a curl command that repeats it, followed by the result.
+/// Prints a request as an equivalent curl command, followed by the result.
 fn print_exchange(exchange: &Exchange<'_>) {
     let Exchange { server, call, result, took } = exchange;
     let mut line = String::from("curl");

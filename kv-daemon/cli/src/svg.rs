@@ -78,8 +78,9 @@ impl Svg {
         self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
     }
 
-    /// Cells of a grid, given by column and row and sorted by row. Each is filled with a horizontal
-    /// stripe, whose `thickness` is 0 to 1. This takes only a few bytes for each cell.
+    /// Draws cells of a grid. `cells` holds (column, row) pairs, sorted by row. Each cell is drawn
+    /// as a horizontal stripe, which takes only a few bytes of SVG. `thickness` is the stripe's
+    /// share of the cell height, from 0 to 1.
     pub fn cells(
         &mut self,
         class: &str,

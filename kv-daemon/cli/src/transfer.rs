@@ -80,7 +80,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         }
     };
     let writer = Writer::new(session.client.settings().clone()).await?;
-    let mut extra = match &args.replace {
+    let mut to_delete = match &args.replace {
         Some(prefix) => Some(all_keys(&session.client, &prefix.clone().into()).await?),
         None => None,
     };
@@ -102,8 +102,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
             _ => parse_item(&line).map_err(invalid)?,
         };
         bytes += key.len() + value.len();
-        if let (Some(extra), Some(prefix)) = (&mut extra, &args.replace) {
-            extra.remove(&key);
+        if let (Some(to_delete), Some(prefix)) = (&mut to_delete, &args.replace) {
+            to_delete.remove(&key);
             has_key_with_prefix |= key.starts_with(prefix.as_bytes());
         }
         batch.insert(key, Some(value));
@@ -120,13 +120,13 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     count += length;
     session.show_progress("");
     session.note(format!("wrote {}", counted(count, "key")));
-    if let Some(extra) = extra {
+    if let Some(to_delete) = to_delete {
         if !has_key_with_prefix {
             let why = "no other keys are deleted, because the file has no key with that prefix";
             return Err(CliError::other(why));
         }
-        writer.delete(&extra).await?;
-        session.note(format!("deleted {}", counted(extra.len(), "key")));
+        writer.delete(&to_delete).await?;
+        session.note(format!("deleted {}", counted(to_delete.len(), "key")));
     }
     Ok(())
 }
@@ -146,9 +146,9 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the other servers belong to the same cluster"));
     }
-    // The target's keys that the mirror deletes if the source does not have them. With `--delete`,
-    // the set starts as all of the target's keys with the prefix. After the first full copy, it
-    // holds only copied keys, so the target's own keys are left alone.
+    // Candidates for deletion: keys in the target that are deleted if the source lacks them. With
+    // `--delete`, the set starts as all of the target's keys with the prefix. After the first full
+    // copy, it holds only copied keys, so the target's own keys are left alone.
     let mut copied = match args.delete {
         true => all_keys(&target, &prefix).await?,
         false => BTreeSet::new(),
@@ -157,7 +157,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         let mut listing =
             session.client.list(ListOptions { prefix: prefix.clone(), ..Default::default() });
         let (mut more, mut from) = (true, None);
-        let mut extra = std::mem::take(&mut copied);
+        let mut to_delete = std::mem::take(&mut copied);
         while more {
             let page = listing.next(BATCH_KEYS_MAX as u32).await?;
             let revision = page.revision.ok_or_else(|| CliError::usage(ONE_CLUSTER))?;
@@ -166,13 +166,13 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
             let items = page.items.into_iter().filter(|item| !is_lock(&item.key));
             let batch: Batch = items.map(|item| (item.key, Some(item.record.value))).collect();
             for key in batch.keys() {
-                extra.remove(key);
+                to_delete.remove(key);
                 copied.insert(key.clone());
             }
             writer.write(batch).await?;
             session.show_progress(&format!("{} keys", copied.len()));
         }
-        writer.delete(&extra).await?;
+        writer.delete(&to_delete).await?;
         session.show_progress("");
         let keys = counted(copied.len(), "key");
         session.note(format!("copied {keys}; following the changes"));

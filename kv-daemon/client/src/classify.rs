@@ -1,7 +1,7 @@
 //! Decides what to do after one HTTP exchange (one attempt of a request): return the answer, try
-//! again, follow a redirect, or fail. The central rule: a write is sent again only if nothing of it
-//! was sent, or if a kv server answered `not_applied`; a read can always be sent again. This module
-//! uses no clock, socket or randomness.
+//! again, follow a redirect, or fail. The central rule: a write is sent again only if none of its
+//! bytes were sent, or if a kv server answered `not_applied`; a read can always be sent again. This
+//! module uses no clock, socket or randomness.
 
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ fn temporary_error(access: Access, problem: Problem) -> Error {
     }
 }
 
-/// Handles an error that a kv server did not write: it comes from a proxy or from another program.
+/// Handles an error response that comes from a proxy or another program, not from a kv server.
 fn classify_foreign(access: Access, reply: &Reply) -> NextStep {
     let status = reply.status.as_u16();
     let problem = Problem { status, ..Problem::default() };
@@ -122,7 +122,7 @@ struct ParsedProblem {
     retry_after_ms: Option<u64>,
 }
 
-/// Reads the `problem+json` of an answer; `None` if a kv server did not write it.
+/// Reads the `problem+json` of an answer; `None` if it does not come from a kv server.
 fn parse_problem(reply: &Reply) -> Option<ParsedProblem> {
     #[derive(Deserialize)]
     struct Text {

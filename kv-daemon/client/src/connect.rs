@@ -96,7 +96,7 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Enables TCP keep-alive, which detects dead idle connections. It also keeps firewalls from
-/// dropping the state of an idle connection, after which data sent on it would be lost silently.
+/// forgetting an idle connection and then silently dropping its packets.
 pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;

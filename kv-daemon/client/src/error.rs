@@ -42,7 +42,7 @@ pub enum Error {
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// The part of `type` after `urn:kv:`; empty if no kv server wrote the answer.
+    /// The part of `type` after `urn:kv:`; empty if the answer is not from a kv server.
     pub kind: String,
     /// What went wrong.
     pub title: String,

@@ -25,8 +25,8 @@ pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 
-/// The revisions in a line of `If-Match` or `If-None-Match`, such as `"7", W/"9"`. `None` if it is
-/// not a list of tags.
+/// Parses the revisions in an `If-Match` or `If-None-Match` header, such as `"7", W/"9"`. `None` if
+/// the header is not a list of ETags.
 pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
     let (mut revisions, mut rest) = (Vec::new(), line.trim());
     while !rest.is_empty() {

@@ -38,8 +38,7 @@ pub enum Precondition {
 pub struct PutOptions {
     /// The condition.
     pub precondition: Precondition,
-    /// How long the key lives. Writing it again without an expiry makes it live until it is
-    /// deleted.
+    /// How long the key lives. Overwriting the key without an expiry removes its previous expiry.
     pub expiry: Expiry,
 }
 
@@ -60,17 +59,17 @@ pub struct Put {
     pub created: bool,
 }
 
-/// The result of deleting a key.
+/// The result of deleting one or more keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct Deleted {
-    /// The number of keys deleted: 1, or 0 if the key did not exist.
+    /// The number of keys deleted; 0 if none existed.
     pub deleted: u64,
     /// The revision of the store.
     pub revision: u64,
 }
 
-/// How many list pages of keys `delete_prefix` deletes per request, if the prefix has too many keys
-/// for a single request.
+/// If a prefix has too many keys for one request, `delete_prefix` deletes them in steps. Each step
+/// covers this many pages of a listing.
 const DELETE_STEP_PAGES: usize = 5;
 
 impl Client {
@@ -189,8 +188,8 @@ impl Client {
         Ok(Deleted { deleted: first.deleted + others.deleted, ..others })
     }
 
-    /// Sends one range delete, which reaches all clusters if `is_sharded`. The second result is the
-    /// cluster's name if the delete reached only one of several clusters.
+    /// Sends one range delete, which reaches all clusters if `is_sharded`. If the delete reached
+    /// only one of several clusters, also returns that cluster's name.
     async fn delete_range(
         &self,
         prefix: &[u8],

@@ -17,7 +17,7 @@ use kv_service::request::LeaseInfo;
 
 impl Client {
     /// Grants a lease: a time to live (1 second to 10 years) that several keys can share. Returns
-    /// its id, which is given to keys with [`PutOptions`](crate::PutOptions). If the lease is not
+    /// its id. Attach keys to the lease with [`PutOptions`](crate::PutOptions). If the lease is not
     /// renewed in time, it ends, and its keys are deleted.
     ///
     /// If several clusters share a shard map, a lease belongs to the slot of `key`, and moves with

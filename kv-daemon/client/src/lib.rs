@@ -25,18 +25,18 @@
 //!
 //! Rules:
 //!
-//! - A read is retried until its timeout. A write is retried only if nothing of it was sent, or if
-//!   a server reports `not_applied`. With [`Settings::repeat_writes`], it is also retried if it may
-//!   have been applied: its `Idempotency-Key` lets the servers detect the duplicate and apply the
-//!   write only once.
+//! - A read is retried until its timeout. A write is retried only if none of its bytes were sent,
+//!   or if a server reports `not_applied`. With [`Settings::repeat_writes`], it is also retried if
+//!   it may have been applied: its `Idempotency-Key` lets the servers detect the duplicate and
+//!   apply the write only once.
 //! - Before the client asks all servers again, it waits, with exponential backoff and jitter.
 //! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
 //!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
 //!   answer names a larger epoch, it fetches the newer map in the background. On status 421, which
-//!   names the owner of the key, the client corrects its copy of the map and asks that owner. If
-//!   the redirect is older than what the client knows, the node lags behind, and the client asks
-//!   the next one. So a request follows its key while slots move. Without a map, all requests go to
-//!   the configured servers.
+//!   names the owner of the key, the client corrects its copy of the map and asks that owner. An
+//!   outdated redirect means that the node is lagging, so the client asks the next node. So a
+//!   request follows its key while slots move. Without a map, all requests go to the configured
+//!   servers.
 //! - Servers are tried in the order given, starting with the one that answered last.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`

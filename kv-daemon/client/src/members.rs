@@ -1,6 +1,6 @@
 //! Changes the membership of the cluster that `Settings::servers` belong to. Any node accepts these
-//! requests, and the leader decides. Unlike other requests, membership requests never go to another
-//! cluster of the shard map. The same holds for the request that makes a node take a snapshot.
+//! requests, and the leader decides. Unlike other requests, membership and snapshot requests never
+//! go to another cluster of the shard map.
 
 use bytes::Bytes;
 use hyper::Method;

@@ -27,8 +27,8 @@ use kv_service::request::VALUE_BYTES_MAX;
 /// unknown outcome.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(45);
 
-/// How many idle connections are kept, to all servers together. Further connections are closed
-/// after use.
+/// The maximum number of idle connections, across all servers. Further connections are closed after
+/// use.
 pub const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// The longest body that is read: the largest possible value, with room for its JSON encoding.
@@ -85,7 +85,7 @@ impl Reply {
 /// Why there is no response. The strings are human-readable messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExchangeError {
-    /// Nothing of the request was sent.
+    /// No part of the request was sent.
     NothingSent(String),
     /// The server may have received the request.
     MaybeSent(String),

@@ -70,9 +70,9 @@ impl Client {
                 }
                 NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
                 NextStep::Fail(error) => return Err(with_server(error)),
-                // Each redirect that is followed names a later owner of the slot, so redirects
-                // cannot go in circles. The answers that are kept for retries move with their slot,
-                // so the new owner recognizes a write that an earlier attempt has applied.
+                // A redirect is followed only if it names a newer owner of the slot, so redirects
+                // cannot loop. The answers stored for retries move with their slot, so the new
+                // owner recognizes a write that an earlier attempt has applied.
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
@@ -190,9 +190,9 @@ impl Client {
         }
     }
 
-    /// Asks one server after the other for the shard map, until one sends it. If the client knows
-    /// of no map, the first server without a map ends the search too. Servers that lag behind the
-    /// client are skipped. Returns `None` on success, and the last error if the search failed.
+    /// Asks the servers in turn for the shard map, until one sends it. If the client has never
+    /// heard of a map, it also stops at the first server that has none. Servers with an outdated
+    /// map are skipped. Returns `None` on success, and the last error if the search failed.
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
@@ -269,8 +269,8 @@ impl Client {
     }
 }
 
-/// The request as this attempt sends it: with the time left, and the epoch of the shard map it was
-/// routed by.
+/// A copy of the request for one attempt. It carries the time left, and the epoch of the shard map
+/// that was used to route it.
 fn with_timeout_and_epoch(call: &Call, left: Duration, epoch: Option<Epoch>) -> Call {
     let mut call = call.clone();
     // A server refuses `0ms` and more than ten minutes.

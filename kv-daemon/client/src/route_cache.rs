@@ -13,8 +13,8 @@ use crate::url::ServerUrl;
 /// If no server could send a newer shard map, how long to wait before asking for it again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// While slots move, the map changes many times a second. It is fetched in the background at most
-/// once in this time; in between, redirects correct single slots.
+/// While slots move, the map changes many times a second. This is the minimum interval between
+/// background fetches. In between, redirects correct single slots.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 
 /// Servers that can all answer a request: those the client was given, or those of one cluster.
@@ -95,7 +95,8 @@ struct Cached {
     clusters: HashMap<MemberId, Arc<Servers>>,
     /// The servers the client was given, then those of every cluster in the map.
     all_servers: Option<Arc<Servers>>,
-    /// An answer named an epoch although there was no map when we last asked.
+    /// Whether a map has been created since we last asked for one. An epoch in an answer reveals
+    /// this.
     map_was_created: bool,
 }
 
@@ -140,8 +141,8 @@ impl RouteCache {
         self.read().router.iter().flat_map(|it| it.shard_map().members()).cloned().collect()
     }
 
-    /// Where to send a request about this key: to the owner's servers. If there is no map, or it
-    /// lists no usable URL of the owner, to the servers the client was given, which forward it.
+    /// Routes a request about this key to the owner's servers. If there is no map, or the owner has
+    /// no usable URL, routes it to the configured servers, which forward it.
     pub(super) fn route(&self, key: &[u8]) -> Route {
         let by_forwarding = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
         {
@@ -254,7 +255,7 @@ impl RouteCache {
         cached.router.is_some() || cached.map_was_created
     }
 
-    /// Whether an answer has named a later epoch than that of the client's map.
+    /// Whether an answer has carried an epoch that is newer than the client's map.
     pub(super) fn knows_of_newer_map(&self) -> bool {
         self.read().router.as_ref().is_some_and(Router::needs_refresh)
     }

@@ -1,4 +1,4 @@
-//! Changes the shard map, and reports how far the slots have moved. Any node of any member accepts
+//! Changes the shard map, and reports the progress of slot moves. Any node of any member accepts
 //! these requests; the servers decide whether a change is possible.
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use crate::keys::parse_json;
 use crate::pool::Call;
 use crate::url::{ServerUrl, map_member_path};
 
-/// A change of the shard map that is in force.
+/// A change to the live shard map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapChange {
     /// Adds, drains or removes a member, or changes its weight. A new member must be an empty
@@ -28,13 +28,13 @@ pub enum MapChange {
     Pause,
     /// Continues the copying of slots.
     Resume,
-    /// Leaves each slot with its present owner.
+    /// Cancels the planned moves: each slot stays with its current owner.
     Cancel,
     /// Sets how many bytes each cluster may send in a second; 0 for no limit.
     Limit(u64),
 }
 
-/// The answer of a cluster that was sent a shard map or a change of it.
+/// A cluster's answer to a request that installs or changes the shard map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct InstalledMap {
     /// The epoch of the map that the cluster uses now.
@@ -88,7 +88,7 @@ impl Client {
         parse_json(&self.request(None, Access::Write, call).await?)
     }
 
-    /// How far the planned moves have got, with a report of each cluster.
+    /// The progress of the planned moves, with a report from each cluster.
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if there is no shard map.
@@ -96,9 +96,9 @@ impl Client {
         parse_json(&self.request(None, Access::Read, Call::get("/carp/moves")).await?)
     }
 
-    /// Installs a shard map. If there is a map already, this sets only the members and the targets
-    /// of the slots, which then move. A first map must be sent to each cluster, with
-    /// [`Client::set_shard_map_at`].
+    /// Installs a shard map. If there is a map already, this sets only the members and the target
+    /// owner of each slot; the slots then move to their targets. The very first map must be sent to
+    /// each cluster separately, with [`Client::set_shard_map_at`].
     ///
     /// # Errors
     /// [`Error::InvalidRequest`] if the map is invalid (400) or cannot replace the current map

@@ -26,11 +26,11 @@ const HUFFMAN_X: u8 = 0xfc;
 #[derive(Debug)]
 pub struct AuthorityEraser {
     /// How many of the next bytes to pass through unchanged.
-    skipped: usize,
+    to_skip: usize,
     /// How many bytes of headers follow the skipped bytes. Then the next frame begins.
     header_bytes: usize,
     expected: Expected,
-    /// The bytes of the next frame's head that have arrived so far.
+    /// The part of the next 9-byte frame header that has arrived so far.
     head: Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ enum Text {
 impl Default for AuthorityEraser {
     fn default() -> AuthorityEraser {
         AuthorityEraser {
-            skipped: PREFACE_BYTES,
+            to_skip: PREFACE_BYTES,
             header_bytes: 0,
             expected: Expected::Header,
             head: Vec::new(),
@@ -65,8 +65,8 @@ impl AuthorityEraser {
     /// Overwrites, in place, any `:authority` value in the next bytes of the connection.
     pub fn erase(&mut self, mut bytes: &mut [u8]) {
         loop {
-            let skipped = self.skipped.min(bytes.len());
-            self.skipped -= skipped;
+            let skipped = self.to_skip.min(bytes.len());
+            self.to_skip -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
             if self.header_bytes == 0 {
                 self.read_head(*byte);
@@ -76,9 +76,9 @@ impl AuthorityEraser {
             }
             if let Expected::Bytes { text: Text::Value { replacement: None }, left } = self.expected
             {
-                self.skipped = left.min(self.header_bytes);
+                self.to_skip = left.min(self.header_bytes);
                 (self.header_bytes, self.expected) =
-                    (self.header_bytes - self.skipped, Expected::Header);
+                    (self.header_bytes - self.to_skip, Expected::Header);
             }
             bytes = rest;
         }
@@ -93,12 +93,12 @@ impl AuthorityEraser {
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
         // Skip padded frames and CONTINUATION frames: gRPC clients use no padding, and send
         // `:authority` in the first frame of a call.
-        self.skipped = match (kind, flags & (PADDED | PRIORITY)) {
+        self.to_skip = match (kind, flags & (PADDED | PRIORITY)) {
             (HEADERS, 0) => 0,
             (HEADERS, PRIORITY) => PRIORITY_BYTES.min(length),
             _ => length,
         };
-        (self.header_bytes, self.expected) = (length - self.skipped, Expected::Header);
+        (self.header_bytes, self.expected) = (length - self.to_skip, Expected::Header);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Messages as bytes: as Protocol Buffers in the frames of gRPC, or as JSON.
 //!
-//! A frame is a byte that says whether the message is compressed, its length (4 bytes, big-endian),
-//! and the message.
+//! A frame consists of a compression flag (1 byte), the message length (4 bytes, big-endian), and
+//! the message.
 //!
 //! An operation that is encoded in two bytes can take 150 bytes of memory once decoded. To bound
 //! memory, the operations of a request are counted before the request is decoded.
@@ -19,10 +19,10 @@ use crate::status::{Code, Status};
 
 const FRAME_HEAD_BYTES: usize = 5;
 
-/// How many compares and operations a transaction has at most, including those of nested
+/// The maximum number of compares and operations in a transaction, including those of nested
 /// transactions.
 pub const OPERATIONS_MAX: usize = 20_000;
-/// How many objects, arrays and commas a request in JSON has at most. A put has four.
+/// The maximum number of objects, arrays and commas in a JSON request. Each put needs four.
 const JSON_PARTS_MAX: usize = 4 * OPERATIONS_MAX;
 
 /// A request or a response.

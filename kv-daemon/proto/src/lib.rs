@@ -1,8 +1,9 @@
 //! The messages of etcd's API, version 3, without any IO. The server and the client share them.
 //!
-//! `etcd.proto` describes the messages. The Rust types in `generated` are made from it by a test, and
-//! are committed, so that a build needs no `protoc`. [`encoding`] turns them into bytes, for gRPC and
-//! as JSON, and [`status`] has the errors. [`authority`] corrects a header that many clients get wrong.
+//! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from it.
+//! They are committed, so that a build needs no `protoc`. [`encoding`] turns them into bytes, for
+//! gRPC and as JSON, and [`status`] has the errors. [`authority`] corrects a header that many
+//! clients get wrong.
 
 pub mod authority;
 pub mod encoding;
@@ -16,8 +17,8 @@ mod generated {
 
 pub use generated::*;
 
-/// The version of etcd whose API this is. Clients choose features by it: Kubernetes asks for the
-/// progress of watches only from 3.5.13 on.
+/// The version of etcd whose API this is. Clients choose features by it: Kubernetes requests watch
+/// progress only from version 3.5.13 or later.
 pub const ETCD_VERSION: &str = "3.5.13";
 /// The etcd version reported for the cluster. Its patch level is always 0.
 pub const ETCD_CLUSTER_VERSION: &str = "3.5.0";

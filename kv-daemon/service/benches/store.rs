@@ -114,7 +114,7 @@ fn filled() -> SharedStore {
     store
 }
 
-/// An encoded put as in the log, in a buffer of its own.
+/// A put, encoded as in the log, in its own buffer.
 fn put_command(number: u64) -> Bytes {
     let put = Operation::Put {
         key: Bytes::copy_from_slice(&key(number)),

@@ -52,7 +52,7 @@ pub struct BackupInfo {
     pub keys: u64,
     /// The size of all keys and values.
     pub bytes: u64,
-    /// Index and term of an entry of the log. The backup contains no later entry.
+    /// Index and term of a log entry at or after the last entry that the backup reflects.
     pub last: (u64, u64),
 }
 

@@ -29,7 +29,7 @@ use crate::sharding::ShardAnswer;
 /// The only version of the format that this program reads and writes.
 const VERSION: u8 = 5;
 
-/// The longest head, in bytes: 64 MiB. The largest head in practice is that of a list of 10,000
+/// The longest head, in bytes: 64 MiB. In practice, the largest head belongs to a list of 10,000
 /// keys of 4096 bytes each.
 const HEAD_BYTES_MAX: usize = 64 << 20;
 

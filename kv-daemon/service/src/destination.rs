@@ -1,6 +1,6 @@
-//! Decides which cluster a request belongs to, from what this node has applied of the log. That may
-//! be less than the leader has applied, so the store checks ownership again when it applies a write
-//! or serves a read.
+//! Decides which cluster a request belongs to, based on this node's applied state. That state may
+//! lag behind the leader's, so the store checks ownership again when it applies a write or serves a
+//! read.
 
 use bytes::Bytes;
 use carp::{MemberId, Moved, Ownership, SlotState};
@@ -29,7 +29,7 @@ pub(crate) enum Destination {
     Nowhere(Reason),
 }
 
-/// How a request has come to this node.
+/// How a request reached this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival {
     /// The epoch of the client's own shard map, if it keeps one.
@@ -66,10 +66,12 @@ pub(crate) fn destination(
         SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
             return Destination::ThisCluster;
         }
-        // The source may have released the slot already, and would send the request back. If it has
-        // cancelled the move instead, the request must not wait until this cluster learns that.
+        // Wait first: the source may have released the slot already, and would send the request
+        // back. But do not wait for long: the source may have cancelled the move instead, and this
+        // cluster may be slow to learn that.
         SlotState::Ready => !arrival.has_waited,
-        // The sender knows that the slot was released, so this node lags behind.
+        // If the request was forwarded, the sender knows that the slot was released, and this node
+        // is merely lagging.
         SlotState::Importing => arrival.is_forwarded && !arrival.has_waited,
         SlotState::Released | SlotState::Dropping | SlotState::Elsewhere => false,
     };

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// All keys from `start` on and before `end`. The default is all keys.
+/// The keys from `start` (inclusive) to `end` (exclusive). The default is all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
     /// The first key that can be in the range.
@@ -63,7 +63,8 @@ impl KeyRange {
     pub fn common_prefix(&self) -> &[u8] {
         let KeyRange { start, end } = self;
         let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-        // If the end is the first key after a prefix, all keys of the range have that prefix.
+        // Special case: in a range such as `a1..a2`, the end is the successor of the prefix `a1`,
+        // so all keys share that longer prefix.
         let ends_after_prefix = match end.get(common) {
             None => end.is_empty(),
             Some(last) => {

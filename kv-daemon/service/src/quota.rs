@@ -29,9 +29,9 @@ impl Store {
         stored.map_or(0, |stored| KEY_OVERHEAD + (key.len() + stored.value.len()) as u64)
     }
 
-    /// Whether these operations add more bytes than they free. The keys of deleted ranges are not
+    /// Whether these operations add more bytes than they free. Bytes freed by range deletes are not
     /// counted.
-    fn grows_by(&self, operations: &[Operation]) -> bool {
+    fn would_grow(&self, operations: &[Operation]) -> bool {
         let (mut added, mut freed) = (0, 0);
         // Count the freed bytes of a key only once, even if several operations touch the key.
         let mut seen = BTreeSet::new();
@@ -43,15 +43,15 @@ impl Store {
                     freed += free(key);
                 }
                 Operation::Delete(Keys::One(key)) => freed += free(key),
-                Operation::Transaction(inner) if self.may_grow_by(inner) => return true,
+                Operation::Transaction(inner) if self.may_grow(inner) => return true,
                 _ => {}
             }
         }
         freed < added
     }
 
-    fn may_grow_by(&self, command: &Command) -> bool {
-        self.grows_by(&command.then) || self.grows_by(&command.otherwise)
+    fn may_grow(&self, command: &Command) -> bool {
+        self.would_grow(&command.then) || self.would_grow(&command.otherwise)
     }
 }
 
@@ -73,9 +73,9 @@ pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
     let put =
         |key: &Bytes, value: &Bytes| Operation::Put { key: key.clone(), value: value.clone() };
     match request {
-        Request::Put { key, value, .. } => store.with(|store| store.grows_by(&[put(key, value)])),
+        Request::Put { key, value, .. } => store.with(|store| store.would_grow(&[put(key, value)])),
         Request::Transaction { command, only_reads: false, .. } => {
-            Command::decode(command).is_ok_and(|it| store.with(|store| store.may_grow_by(&it)))
+            Command::decode(command).is_ok_and(|it| store.with(|store| store.may_grow(&it)))
         }
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => true,
         Request::Get { .. }

@@ -74,8 +74,8 @@ pub enum Request {
     Lease {
         /// What to do.
         action: LeaseAction,
-        /// Routes the request if several clusters share a shard map: any key that belongs to the
-        /// cluster that holds the lease.
+        /// The routing key, used if several clusters share a shard map. It can be any key owned by
+        /// the cluster that holds the lease.
         key: Option<Bytes>,
         /// See [`Condition::retry_key`].
         retry_key: Option<Bytes>,
@@ -397,8 +397,8 @@ pub enum OperationResult {
         /// Whether the key exists.
         found: bool,
     },
-    /// A nested transaction. Its results follow in the same flat list: with nested lists, invalid
-    /// bytes from another node could nest so deeply that decoding overflows the stack.
+    /// A nested transaction. Its results follow it in the same flat list. Nested lists would let
+    /// invalid bytes from another node overflow the stack during decoding.
     Transaction {
         /// Whether all its compares held.
         succeeded: bool,
@@ -500,7 +500,7 @@ pub enum Reason {
     },
     /// Another write was carried out with the same retry key.
     RetryKeyReused,
-    /// The store has no room to keep the answer to another write with a retry key.
+    /// The write has a retry key, but the store has no room to keep its answer.
     TooManyAnswers,
     /// The request was forwarded too many times, because nodes disagreed about who leads, or
     /// clusters about who owns the key.
@@ -517,10 +517,11 @@ pub enum Reason {
         /// The rule, as a sentence for the client.
         why: String,
     },
-    /// The ranges of a transaction, or a lease, would have too many keys for one step.
+    /// The ranges of a transaction cover too many keys for one atomic step, or a lease would get
+    /// too many keys.
     TooManyKeys,
-    /// The key belongs to another cluster, and the client keeps its own shard map, which it can now
-    /// correct.
+    /// The key belongs to another cluster. Sent to clients that keep their own shard map, so that
+    /// they can correct it.
     Moved(#[serde(with = "crate::codec::moved_as_json")] Box<Moved>),
     /// The keys of the request belong to more than one cluster.
     SeveralClusters {
@@ -606,8 +607,7 @@ impl Request {
         }
     }
 
-    /// Whether only the leader can answer the request, although the request changes nothing in the
-    /// store.
+    /// Whether this is a read that only the leader can answer.
     pub(crate) fn needs_leader(&self) -> bool {
         matches!(
             self,
@@ -667,8 +667,8 @@ impl Request {
     }
 
     /// Checks the limits that hold on every node. The error is the broken rule, as a sentence for
-    /// the client. [`Call`](crate::call::Call) also checks the size of values, for which each node
-    /// has its own limit, and the command of a transaction.
+    /// the client. [`Call`](crate::call::Call) also checks a transaction's command, and the size of
+    /// values (a per-node limit).
     pub fn validate(&self) -> Result<(), &'static str> {
         let valid = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
         if let Some(retry_key) = self.retry_key() {

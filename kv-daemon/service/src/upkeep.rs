@@ -1,6 +1,6 @@
 //! Maintenance commands that the leader proposes on its own: ending expired leases, compacting the
-//! history, forgetting the answers saved for retried writes, taking back slots that were frozen for
-//! too long, and dropping the keys of slots that have moved away.
+//! history, forgetting the answers saved for retried writes, cancelling moves whose slots have been
+//! frozen for too long, and dropping the keys of slots that have moved away.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
@@ -13,8 +13,8 @@
 //!   starts its timer after the renewal.
 //! - A leader does not renew a lease for which it has proposed an `End` command. The `End` commands
 //!   of earlier leaders either precede this leader's first log entry or are lost.
-//! - An `End` command is ignored unless its log entry has the term in which the lease expired: the
-//!   leader may have lost and regained its leadership in between.
+//! - An `End` command is ignored unless its log entry has the term in which the lease expired.
+//!   Between the expiry and the proposal, the leader may have lost and regained its leadership.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,16 +34,16 @@ use crate::store::shared::SharedStore;
 /// How long answers are kept for retries, at least.
 pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// How long slots may be frozen before their move is cancelled. Writes to the slots wait that long
-/// if the destination fails in the last steps of a move. With a shorter time, no move could end
-/// between clusters with slow disks or a slow network.
+/// How long slots may be frozen (closed to writes) before their move is cancelled. Writes to the
+/// slots wait that long if the destination fails in the last steps of a move. With a shorter time,
+/// no move could finish between clusters with slow disks or a slow network.
 pub const FROZEN_MAX: Duration = Duration::from_secs(1);
 
 /// How many changes a compaction forgets at most, unless a single transaction has more: about a
 /// millisecond of work. The next call of `Upkeep::due` compacts further.
 const CHANGES_PER_COMPACTION: usize = 10_000;
 
-/// How many leases end with one command at most.
+/// The maximum number of leases in one `End` command.
 const LEASES_PER_END: usize = 5000;
 
 /// No more leases are added to an `End` command once its leases have this many keys in total.
@@ -146,7 +146,7 @@ impl LeaderMemory {
         overdue.map(|(id, _)| id)
     }
 
-    /// The leases that have to end now.
+    /// The numbers of the leases for which an `End` command must be proposed now.
     fn ended_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
         for (number, lease) in store.leases.after(self.last_timed_lease).take(LEASES_PER_STEP) {
             self.last_timed_lease = *number;
@@ -185,8 +185,8 @@ impl LeaderMemory {
         ended
     }
 
-    /// Sets when a lease ends, but never moves the end to an earlier time: a thread that was paused
-    /// after reading the clock passes an `end` that is too early.
+    /// Sets when a lease ends. The end never moves to an earlier time, because a thread that was
+    /// paused after reading the clock may pass an outdated `end`.
     fn set_end(&mut self, number: u64, end: Time) {
         let end = self.ends.get(&number).map_or(end, |before| end.max(*before));
         if let Some(before) = self.ends.insert(number, end) {

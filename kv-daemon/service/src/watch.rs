@@ -5,9 +5,9 @@
 //! that position, and an error after that; events are never skipped silently. The position means
 //! the same on every node, so a client can continue on another node.
 //!
-//! If the watched keys are in one slot and the slot moves, the watch ends with the position at
-//! which it continues in the other cluster. A watch of several slots returns the changes that
-//! happen in this cluster.
+//! If the watched keys are in one slot and the slot moves, the watch ends here, and the client
+//! resumes it in the other cluster from its last position. A watch of several slots returns the
+//! changes that happen in this cluster.
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
@@ -23,7 +23,7 @@ const VISITED_MAX: usize = 1000;
 /// larger. The previous values of the keys do not count.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// The position of a client in the changes of a range of keys.
+/// A watched range of keys, and how far the client has read the changes to these keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     range: KeyRange,
@@ -33,8 +33,8 @@ pub struct Watch {
 /// Why a watch cannot continue in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
-    /// The store does not have all changes that the watch has not seen. The client has to read the
-    /// keys and begin a new watch after the revision of that read.
+    /// The store lacks some of the changes that the watch still has to return. The client has to
+    /// read the keys and begin a new watch after the revision of that read.
     Compacted(Compacted),
     /// The keys belong to another cluster. The watch continues there at [`Watch::next`].
     Moved,
@@ -90,7 +90,7 @@ impl Watch {
         if is_served {
             return Ok(events);
         }
-        // Later revisions of this cluster say nothing about the keys.
+        // The keys left this cluster at `left_at`, so the watch must not advance beyond that.
         self.next = self.next.min(EventId { revision: left_at, number: 0 });
         match events.is_empty() && self.next.revision == left_at {
             true => Err(Interruption::Moved),

@@ -84,9 +84,9 @@ async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address:
     }
 }
 
-/// Searches for members at the known addresses, and at the addresses in the membership. From then
-/// on, messages to a member go to the address where it was found, until a leader has recorded that
-/// address. Returns the address at which the cluster lists this node.
+/// Searches for members at the known addresses, and at the addresses in the membership. If a member
+/// is found at a new address, messages to it go there without waiting for a leader to record the
+/// change. Returns the address at which the cluster lists this node.
 async fn search(serving: &Serving, known: &[PeerSpec], tls: Option<&ClientTls>) -> Option<String> {
     let status = serving.handle.status();
     let (me, membership) = (status.core.id, &status.core.membership);

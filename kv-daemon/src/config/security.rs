@@ -1,5 +1,5 @@
-//! The settings that decide who may connect, who may do what, and who can read the disk:
-//! certificates, tokens, a key file, and the rule that nothing is open to a network by accident.
+//! The security settings: TLS certificates, client tokens, and the key for disk encryption. They
+//! are checked so that a node is never exposed to a network by accident.
 
 use std::path::PathBuf;
 
@@ -17,11 +17,12 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
 
-    /// Only clients with a certificate of these authorities may connect
+    /// Accept only clients whose certificate is signed by a CA in this file
     #[arg(long, env = "KV_TLS_CLIENT_CA", value_name = "FILE", requires = "tls_cert")]
     pub tls_client_ca: Option<PathBuf>,
 
-    /// The certificate of this node for other nodes, for its --advertise address
+    /// The certificate that this node presents to other nodes. Must be valid for its --advertise
+    /// address
     #[arg(long, env = "KV_PEER_CERT", value_name = "FILE", requires_all = ["peer_key", "peer_ca"])]
     pub peer_cert: Option<PathBuf>,
 
@@ -29,11 +30,11 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_PEER_KEY", value_name = "FILE", requires = "peer_cert")]
     pub peer_key: Option<PathBuf>,
 
-    /// The authority that signs the certificates of all nodes, and of nothing else
+    /// The CA that signs the certificates of all nodes. It must sign no other certificates
     #[arg(long, env = "KV_PEER_CA", value_name = "FILE", requires = "peer_cert")]
     pub peer_ca: Option<PathBuf>,
 
-    /// Clients need one of the tokens in this file; kv token new makes them
+    /// Require clients to send one of the tokens in this file. Create tokens with `kv token new`
     #[arg(long, env = "KV_AUTH_FILE", value_name = "FILE")]
     pub auth_file: Option<PathBuf>,
 
@@ -42,7 +43,7 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_ENCRYPTION_KEY_FILE", value_name = "FILE")]
     pub encryption_key_file: Option<PathBuf>,
 
-    /// Listen to a network even without certificates or tokens
+    /// Accept connections from the network even without certificates or tokens
     #[arg(long, env = "KV_INSECURE")]
     pub insecure: bool,
 }
@@ -122,8 +123,8 @@ impl SecurityFlags {
 }
 
 impl SecurityConfig {
-    /// Whether everybody who can connect may act as a node. Never true if tokens are required:
-    /// nodes send no token, so a client could bypass the check by acting as a node.
+    /// Whether anyone who can connect may act as a node. Never true if tokens are required: nodes
+    /// send no token, so a client could bypass the check by acting as a node.
     pub fn trusts_everybody(&self) -> bool {
         self.nodes.is_none() && self.tokens.is_none() && (self.insecure || self.is_local)
     }

@@ -1,6 +1,6 @@
-//! Accepts connections, applies their limits, and closes them. Requests are passed to warp. The
-//! server of warp itself is not used, because it has no timeouts, does not set `TCP_NODELAY`, and
-//! panics if the port is in use.
+//! Accepts connections, applies their limits, and closes them. Requests are passed to warp. warp's
+//! own server is not used, because it has no timeouts, does not set `TCP_NODELAY`, and panics if
+//! the port is in use.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -53,17 +53,18 @@ const ANOTHER_SITE: &str = "{\"type\":\"urn:kv:denied\",\
 \"status\":403,\"detail\":\"Send it from a program, without the header Origin.\",\
 \"outcome\":\"not_applied\"}\n";
 
-/// The number of connections that are reserved for other nodes, in case clients have reached the
-/// connection limit.
+/// The number of extra ("reserved") connections, which let other nodes connect when clients have
+/// used up the connection limit.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// After closing a reserved connection to make room, how long to wait for its permit.
+/// After closing a reserved connection to make room, how long to wait for it to release its
+/// semaphore permit.
 const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request, which shows whether it comes
 /// from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many unsent bytes the kernel buffers for a client that does not read. The default is 4 MiB.
-/// Copying that much for many clients would keep the thread from reading the answers of other nodes
-/// for longer than an election timeout.
+/// How many unsent bytes the kernel buffers for a client that does not read. With the kernel's
+/// default of 4 MiB, filling the buffers of many clients could take longer than an election
+/// timeout. During that time, the thread would not read the answers of other nodes.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
@@ -103,7 +104,7 @@ pub struct Handlers<F> {
     pub grpc: ConnectionHandler,
 }
 
-/// A response extension that marks the response as streaming until the client disconnects.
+/// A response extension that marks a response that streams until the client disconnects.
 #[derive(Clone, Copy, Debug)]
 pub struct EndlessResponse;
 
@@ -181,12 +182,12 @@ async fn accept(
     handlers: Handlers<impl ResponseFilter>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let places = Arc::new(Semaphore::new(limits.connections_max));
-    let peer_places = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
+    let client_permits = Arc::new(Semaphore::new(limits.connections_max));
+    let peer_permits = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
     // This runtime serves no connections, so slow requests may run on it.
     let background = Handle::current();
     let mut connections = JoinSet::new();
-    // The reserved connections, oldest first, each with whether it has sent a request.
+    // The reserved connections, oldest first. The flag says whether one has sent a request.
     let mut reserved: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
     let mut full = false;
     let stopping = stopped.clone();
@@ -206,10 +207,10 @@ async fn accept(
             },
         };
         let mut limits = limits.clone();
-        let (place, allowed) = match Arc::clone(&places).try_acquire_owned() {
-            Ok(place) => {
+        let (permit, allowed) = match Arc::clone(&client_permits).try_acquire_owned() {
+            Ok(permit) => {
                 full = false;
-                (place, AllowedRequests::All)
+                (permit, AllowedRequests::All)
             }
             Err(_) => {
                 if !full {
@@ -222,7 +223,7 @@ async fn accept(
                 // If all reserved connections are in use, close the oldest one that has not sent a
                 // request, to make room for another node.
                 let mut wait = Duration::ZERO;
-                if peer_places.available_permits() == 0 {
+                if peer_permits.available_permits() == 0 {
                     let silent = |(_, has_request): &(AbortHandle, Arc<AtomicBool>)| {
                         !has_request.load(Ordering::Relaxed)
                     };
@@ -233,15 +234,15 @@ async fn accept(
                         wait = MAKE_ROOM_TIMEOUT;
                     }
                 }
-                let place = Arc::clone(&peer_places).acquire_owned();
-                let Ok(Ok(place)) = tokio::time::timeout(wait, place).await else {
+                let permit = Arc::clone(&peer_permits).acquire_owned();
+                let Ok(Ok(permit)) = tokio::time::timeout(wait, permit).await else {
                     refuse(stream);
                     continue;
                 };
                 reserved.retain(|(connection, _)| !connection.is_finished());
                 limits.head_timeout = limits.head_timeout.min(FIRST_REQUEST_TIMEOUT);
                 limits.idle_timeout = limits.idle_timeout.min(FIRST_REQUEST_TIMEOUT);
-                (place, AllowedRequests::FromPeers)
+                (permit, AllowedRequests::FromPeers)
             }
         };
         let has_request = Arc::new(AtomicBool::new(false));
@@ -266,7 +267,7 @@ async fn accept(
                     Err(_) => log::debug!("connection from {from}: no TLS handshake in time"),
                 }
             }
-            drop(place);
+            drop(permit);
         });
         if allowed == AllowedRequests::FromPeers {
             reserved.push_back((connection, has_request));
@@ -279,7 +280,7 @@ async fn accept(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AllowedRequests {
     All,
-    /// Only those of other nodes of the cluster, and liveness checks.
+    /// Only requests from other nodes of the cluster, and liveness checks.
     FromPeers,
 }
 
@@ -303,7 +304,7 @@ fn refuse(stream: TcpStream) {
     );
 }
 
-/// Waits for the first bytes of a connection, and serves it with the protocol that they show.
+/// Waits for the first bytes of a connection, and serves it as HTTP/1.1 or HTTP/2 accordingly.
 async fn serve(
     stream: Stream,
     caller: Caller,
@@ -398,8 +399,8 @@ async fn serve_http1(
             if allowed == AllowedRequests::FromPeers
                 && response.status() != StatusCode::SWITCHING_PROTOCOLS
             {
-                // A reserved connection gets only one response and then makes room for the next
-                // one.
+                // Close a reserved connection after one response, to make room for another
+                // connection.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // The error may have been sent before the whole body was read.
@@ -417,8 +418,8 @@ async fn serve_http1(
     });
     let io = TokioIo::new(stream);
     let connection = http1::Builder::new()
-        // `PhaseTimer` replaces this timeout, because it distinguishes an idle connection from slow
-        // headers.
+        // Use `PhaseTimer` instead of hyper's timeout, which cannot tell an idle connection from
+        // slow headers.
         .header_read_timeout(None)
         .max_header_size(limits.head_bytes_max)
         .max_buf_size(limits.head_bytes_max.max(128 << 10))
@@ -454,11 +455,11 @@ async fn serve_http1(
     }
 }
 
-/// Whether a request without a body is fast enough for the thread of its connection. Lists, values
-/// as JSON, and rare requests may take long. They run on another runtime, so that they do not delay
-/// other clients and the answers of other nodes. Requests with a body always begin on the thread of
-/// their connection: while the body is still arriving, the connection could close before an error
-/// response comes back from another thread.
+/// Whether a request without a body is fast enough to be served on its connection's thread. Lists,
+/// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
+/// that they do not delay other clients and the answers of other nodes. Requests with a body always
+/// start on the connection's thread. Otherwise, while the body is still arriving, the connection
+/// could close before an error response comes back from the other thread.
 fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     let names_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
     let wants_json = || headers.get_all(ACCEPT).iter().any(names_json);

@@ -1,5 +1,6 @@
-//! Limits the memory and the slow work of all gRPC calls on one connection together. An HTTP/2
-//! connection carries many calls at a time, so a limit per call would not be enough.
+//! Per-connection limits for gRPC calls: on their total memory, and on how many of them do slow
+//! work at a time. An HTTP/2 connection carries many calls at a time, so a limit per call would not
+//! be enough.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -11,8 +12,8 @@ use super::body::Budget;
 /// messages cannot starve short calls, such as the renewal of a lease.
 const SMALL_RESERVATION_BYTES_MAX: u64 = 16 << 10;
 /// The limits per connection: `[all small reservations, all large reservations]`. A reservation is
-/// granted while the total is below the limit, even if it then exceeds the limit, so that the
-/// largest value can be read.
+/// granted as long as the total before it is below the limit. The new total may exceed the limit,
+/// so that even the largest value can be read.
 const BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
 /// How many calls of a connection do slow work at a time, such as reading a range. A larger value

@@ -1,10 +1,10 @@
 //! Wakes many tasks of one thread with a single system call.
 //!
 //! When a batch of log entries is committed, the Raft thread completes all its requests at once.
-//! Waking the task of a request from another thread normally costs one system call for each task.
-//! To avoid this, each thread that serves connections has a `WakeQueue`. A future wrapped by
-//! [`batched`] puts its task into that queue when it is woken. Only the first task of a batch wakes
-//! the thread, which then wakes all queued tasks itself.
+//! The tasks that wait for these requests run on other threads, so waking them normally costs one
+//! system call per task. To avoid this, each thread that serves connections has a `WakeQueue`. A
+//! future wrapped by [`batched`] puts its task into that queue when it is woken. Only the first
+//! task of a batch wakes the thread, which then wakes all queued tasks itself.
 //!
 //! This raises the throughput of PUT requests from 64 clients by 3 % (median of 26 pairs of runs).
 
@@ -41,8 +41,7 @@ struct QueueWaker {
 #[derive(Debug)]
 pub struct Batched<F> {
     inner: F,
-    /// The waker of the task that polls this future, and the waker that puts that task into the
-    /// queue.
+    /// `(the polling task's own waker, a waker that queues that task instead of waking it)`.
     waker: Option<(Waker, Waker)>,
 }
 

@@ -1,6 +1,6 @@
-//! Reads the body of a request. Its size and its speed are limited, and so is the total size of all
-//! large bodies in memory. The size is also checked while reading, because a client may send a
-//! body without a `content-length`.
+//! Reads the body of a request, enforcing a maximum size, a minimum speed, and a limit on the total
+//! size of all large bodies in memory. The size is also checked while reading, because a client may
+//! send a body without a `content-length`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,11 +18,12 @@ use warp::http::header::CONTENT_LENGTH;
 pub const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The budget is counted in units of this many bytes.
 const UNIT_BYTES: u64 = 4 << 10;
-/// The lowest average speed of a body, measured after the first timeout has passed: 16 KiB/s.
+/// The minimum average speed of an upload: 16 KiB/s. It applies after a grace period of one body
+/// timeout.
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
-/// After reading this many bytes, the thread first serves its other connections, which may include
-/// connections to other nodes.
+/// After reading this many bytes, the task yields, so that the thread can serve its other
+/// connections. These may include connections to other nodes.
 const UNINTERRUPTED_BYTES_MAX: usize = 1 << 20;
 
 pub type BodyStream<'a> = dyn Stream<Item = Result<Bytes, warp::Error>> + Send + 'a;
@@ -57,8 +58,8 @@ pub struct Body {
     _share: Option<OwnedSemaphorePermit>,
 }
 
-/// The share of a response in the budget, which is released when all clones are dropped. This is
-/// `Clone` because the extensions of a response must be `Clone`.
+/// A response's share of the budget. It is released when all clones are dropped. This is `Clone`
+/// because the extensions of a response must be `Clone`.
 #[derive(Clone, Debug)]
 pub struct ReservedMemory {
     _share: Arc<OwnedSemaphorePermit>,
@@ -80,7 +81,7 @@ impl Budget {
         Ok(share.map(|share| ReservedMemory { _share: Arc::new(share) }))
     }
 
-    /// Makes `share` just enough for `bytes`.
+    /// Grows or shrinks `share` so that it just covers `bytes`.
     pub(super) fn resize(
         &self,
         share: &mut Option<OwnedSemaphorePermit>,

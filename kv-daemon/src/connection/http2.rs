@@ -1,6 +1,6 @@
-//! Serves a connection that uses HTTP/2. Each of its streams is a gRPC call, which the task of the
-//! connection polls. warp is not used here, because its responses cannot end with
-//! trailers, which gRPC needs.
+//! Serves a connection that uses HTTP/2. Each stream is one gRPC call, and the connection's task
+//! polls all of them. warp is not used here, because its responses cannot end with trailers, which
+//! gRPC needs.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,15 +30,16 @@ const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
 /// Smaller windows make uploads over long distances slower.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
-/// The memory for small frames that are not read yet: enough to renew 16,000 leases at once.
+/// The memory limit for small frames that have arrived but have not been read yet. It is enough to
+/// renew 16,000 leases at once.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 /// The maximum size of the headers of a call. This is the default of most gRPC servers.
 const HEADERS_BYTES_MAX: u32 = 8 << 10;
 /// How many unsent bytes are buffered per stream before the sending task has to wait.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// After this many calls have ended, their responses are written to the socket. The client then
-/// works on these responses while this thread makes the next ones. With a larger value the two
-/// mostly wait for each other; a smaller value costs more system calls.
+/// works on these responses while this thread produces the next ones. With a larger value, client
+/// and server mostly wait for each other; a smaller value costs more system calls.
 const RESPONSES_PER_WRITE: usize = 8;
 
 /// Answers the streams of one connection.
@@ -67,14 +68,15 @@ pub async fn serve(
         .max_send_buffer_size(UNSENT_BYTES_MAX)
         .handshake(Unvectored(stream));
     let connection = timeout(limits.head_timeout, handshake).await??;
-    let mut calls = Calls { connection, handler, running: FuturesUnordered::new(), is_used: false };
+    let mut calls =
+        Calls { connection, handler, running: FuturesUnordered::new(), has_recent_call: false };
     let (mut check, mut last_call) = (check_interval(limits), Instant::now());
     loop {
         tokio::select! {
             biased;
             Ok(()) = stopping.changed() => calls.connection.graceful_shutdown(),
             _ = check.tick() => {
-                if std::mem::take(&mut calls.is_used) || !calls.running.is_empty() {
+                if std::mem::take(&mut calls.has_recent_call) || !calls.running.is_empty() {
                     last_call = Instant::now();
                 }
                 let idle = last_call.elapsed();
@@ -97,7 +99,7 @@ struct Calls {
     handler: StreamHandler,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
     /// Whether a call has ended since the last check for an idle connection.
-    is_used: bool,
+    has_recent_call: bool,
 }
 
 impl Calls {
@@ -116,11 +118,12 @@ impl Calls {
                 }
             }
             for _ in 0..RESPONSES_PER_WRITE {
-                // If a call has left frames to be written, h2 has woken this task again.
+                // Returning `Pending` is safe: if a call has queued frames, h2 has already
+                // scheduled this task again.
                 let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) else {
                     return Poll::Pending;
                 };
-                self.is_used = true;
+                self.has_recent_call = true;
             }
         }
     }

@@ -24,7 +24,7 @@ const HEAD: u8 = 1;
 const BUSY: u8 = 2;
 /// The connection is closing. Data that the client still sends is read and discarded.
 const DISCARDING: u8 = 3;
-/// A response is being sent that only ends when the client closes the connection.
+/// A response is streaming until the client closes the connection.
 const ENDLESS: u8 = 4;
 
 /// The first bytes of the HTTP/2 connection preface. No HTTP/1.1 method starts with them.
@@ -39,7 +39,8 @@ const DISCARD_BYTES_MAX: usize = 4 << 20;
 /// The value of a timestamp that is not set.
 const NEVER: u64 = u64::MAX;
 
-/// What a connection is doing, and since when. Its socket, its service and its task share this.
+/// What a connection is doing, and since when. Shared by the connection's socket, request handler
+/// and task.
 #[derive(Debug)]
 pub struct PhaseTimer {
     origin: Instant,
@@ -48,8 +49,8 @@ pub struct PhaseTimer {
     /// request, a phase change stores `NEVER`, and the next call of `overdue` replaces that with
     /// the current time.
     phase_since: AtomicU64,
-    /// Since when the client has not read its response, in milliseconds after `origin`, or
-    /// [`NEVER`].
+    /// When writing to the client became blocked, in milliseconds after `origin`. [`NEVER`] if it
+    /// is not blocked.
     write_blocked_since: AtomicU64,
     /// Whether the last request may have been answered before its whole body was read.
     body_may_be_unread: AtomicBool,
@@ -77,8 +78,8 @@ impl PhaseTimer {
         })
     }
 
-    /// Called when the headers of a request are complete. They come after the body of the previous
-    /// request, so that body was read.
+    /// Called when the headers of a request are complete. This also proves that the previous
+    /// request's body was read in full.
     pub fn request_started(&self) {
         self.body_may_be_unread.store(false, Ordering::Relaxed);
         self.phase.store(BUSY, Ordering::Relaxed);
@@ -89,7 +90,7 @@ impl PhaseTimer {
         self.body_may_be_unread.store(true, Ordering::Relaxed);
     }
 
-    /// Called when a response begins that only ends when the client closes the connection.
+    /// Called at the start of a response that streams until the client closes the connection.
     pub fn endless_response_started(&self) {
         self.phase.store(ENDLESS, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! TLS for accepted connections, and the difference between clients and other nodes.
+//! TLS for accepted connections. Also tells clients and other nodes apart.
 //!
 //! Both use the same port. A caller that asks for the protocol [`BETWEEN_NODES`] (ALPN) is a node:
 //! it is shown this node's peer certificate, and must present a certificate signed by the peer CA.
@@ -159,8 +159,8 @@ impl ConnectionSecurity {
     }
 }
 
-/// Answers a request without TLS. Reads until the client has closed the connection, because closing
-/// it while there is unread data could lose the answer.
+/// Tells a client that sent plain text to use TLS. Reads until the client has closed the
+/// connection, because closing it while there is unread data could lose the answer.
 async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
     let length = NEEDS_TLS.len();
     let head = format!(

@@ -81,7 +81,7 @@ impl Shared {
     /// A view of the store as it is now, which later writes do not change. The view contains every
     /// write acknowledged before this call, unless `level` allows a stale read.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
-        // Any read waits for those writes, and this one costs next to nothing.
+        // Do a very cheap read first, because every read waits until those writes are applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
         self.node.ask(request, deadline, RequestOrigin::default()).await?;

@@ -9,7 +9,7 @@ use crate::observe::status::hex;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until this node has a vote, or until the reason why it has none is logged.
+/// Runs until this node has a vote, or until it has logged why it has none.
 pub async fn run(node: Arc<KvNode>) {
     while !node.is_stopping() {
         let Some(serving) = node.serving() else { return };

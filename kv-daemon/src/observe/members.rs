@@ -69,8 +69,8 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
         let voter = core.membership.is_voter(id);
         let cursors = match is_this_node {
             true => Some([core.durable, core.committed, core.applied]),
-            // Followers do not report their commit index. This is the one that the next heartbeat
-            // tells them, unless they have applied more.
+            // Followers do not report their commit index. Show the commit index that the next
+            // heartbeat will carry, or the follower's applied index if that is higher.
             false => current.map(|peer| {
                 [peer.matched, core.committed.min(peer.matched).max(peer.applied), peer.applied]
             }),

@@ -7,14 +7,14 @@ use std::time::Instant;
 
 use raft_core::consensus::event::RoleName;
 
-/// How many changes are kept. An election makes two to four.
+/// How many changes are kept. An election causes two to four changes.
 const CHANGES_MAX: usize = 64;
 
 /// The newest changes, oldest first.
 #[derive(Debug, Default)]
 pub struct RoleHistory(Mutex<VecDeque<RoleChange>>);
 
-/// The state of the node from one moment on.
+/// The node's role, term and leader after a change.
 #[derive(Clone, Debug)]
 pub struct RoleChange {
     /// 1 for the first change since the process started, 2 for the next one, and so on.

@@ -217,8 +217,8 @@ pub struct Cluster {
     version: &'static str,
     /// The number of voters that must agree.
     quorum: usize,
-    /// On the leader, how many more voters may fail: those that it reaches, minus the quorum.
-    /// `None` if it reaches no quorum, and on other nodes.
+    /// On the leader, how many more voters may fail: the number of reachable voters minus the
+    /// quorum. `None` on other nodes, and if the leader cannot reach a quorum.
     failure_tolerance: Option<usize>,
     /// A digest that is equal on all nodes with the same membership.
     config_digest: String,

@@ -30,7 +30,7 @@ use crate::data_files::DataFiles;
 pub struct DamagedDir {
     path: PathBuf,
     files: DataFiles,
-    /// How the process ends if no cluster can replace the data.
+    /// The error to exit with if no cluster can replace the data.
     exit: Exit,
     _lock: Box<dyn Send + Sync>,
 }

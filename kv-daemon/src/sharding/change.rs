@@ -1,8 +1,9 @@
 //! Changes the shard map at the request of an operator.
 //!
-//! Any node can do this. It fetches the newest map, makes the next one from it, and sends that to
-//! the coordinator. The coordinator's log accepts only one map for each epoch, so if another change
-//! came first, the node starts over. The slots then move by themselves ([`super::import`]).
+//! Any node can do this. It fetches the newest map, applies the change, and sends the result to the
+//! coordinator (the cluster that orders all map changes). The coordinator's log accepts only one
+//! map for each epoch, so if another change came first, the node starts over. The slots then move
+//! by themselves ([`super::import`]).
 
 use std::time::{Duration, Instant};
 
@@ -36,14 +37,14 @@ pub enum MapChange {
     Pause(bool),
     /// The speed limit in bytes per second; 0 for none.
     Limit(u64),
-    /// Take the members and the targets from this JSON.
+    /// Take the members, and the target cluster of each slot, from this JSON.
     Replace(Bytes),
 }
 
 /// A change that was made.
 pub struct Changed {
     pub map: ShardMap,
-    /// False if the map was already as it was asked for.
+    /// False if the change left the map as it was.
     pub is_new: bool,
 }
 
@@ -98,7 +99,8 @@ pub async fn change_map(
 ) -> Result<Changed, Failure> {
     let mut current = match serving.store.ownership() {
         Some(ownership) => {
-            // A copy of a cluster would make a second map for the next epoch.
+            // Refuse if this cluster is a copy of the real member, for example one restored from a
+            // backup. It could otherwise create a conflicting map for the next epoch.
             if let Some(me) = ownership.shard_map().member(ownership.cluster())
                 && clusters::raft_cluster_at(node, me).await.is_some_and(|it| it != serving.cluster)
             {
@@ -182,7 +184,7 @@ async fn try_change(
 }
 
 /// Gives a cluster that is about to be added the current map, in which it owns nothing. It accepts
-/// the map only if it has no keys, and from then on it takes none.
+/// the map only if it has no keys, and from then on it stores no keys until it gets slots.
 async fn admit(
     node: &KvNode,
     member: &Member,
@@ -219,8 +221,8 @@ async fn report_of_new(
     clusters::report(node, member, known).await.map_err(|why| refuse(format!("{why}; {hint}")))
 }
 
-/// Refuses URLs without TLS if clients use TLS. Nodes would reach such a cluster all the same,
-/// because they use TLS whatever the URL says. But clients take the URLs from the map as they are.
+/// Refuses URLs without TLS if clients use TLS. Nodes could still reach such a cluster, because
+/// they use TLS whatever the URL says. But clients use the URLs in the map unchanged.
 fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
     match member.urls.iter().find(|url| clients_use_tls && !url.starts_with("https://")) {
         Some(url) => {
@@ -230,9 +232,9 @@ fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
     }
 }
 
-/// Publishes the slots that have moved, before a cluster is forgotten: those that have left it must
-/// stay with the clusters that have their keys. Other clusters may be lost too, so the wait for
-/// their reports is only as long as an election may take.
+/// Records all completed moves in `map` before the cluster `lost` is forgotten. Slots that have
+/// already left `lost` must stay with the clusters that now hold their keys. Other clusters may be
+/// lost too, so this waits for their reports only as long as an election may take.
 async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Result<(), Failure> {
     let give_up_at = Instant::now() + LEADER_WAIT_MAX;
     let others: Vec<Member> = map.members().iter().filter(|it| it.id != *lost).cloned().collect();
@@ -243,8 +245,8 @@ async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Re
     }
     let epoch = map.epoch();
     for report in reports.iter().flatten() {
-        // A coordinator that works publishes the slots itself. Skipping epochs could undo a
-        // change that it has accepted in the meantime.
+        // Unless the coordinator is the lost cluster, it publishes the moves itself. Doing it here
+        // would skip epochs, which could undo a change that it has accepted in the meantime.
         let has_published = map.publish(&report.cluster, &report.gained);
         if epoch < report.epoch || (has_published && map.coordinator().id != *lost) {
             return Err(refused("slots have just moved; try again".to_owned()));
@@ -254,7 +256,8 @@ async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Re
 }
 
 /// Checks that a member has no slots, and that none are on their way to it. The map alone does not
-/// show that, because it learns of moves afterwards. A member that is to be forgotten must be down.
+/// show that, because it records moves only after they have happened. A member that is to be
+/// forgotten must be down.
 async fn check_removal(
     node: &KvNode,
     member: &Member,
@@ -264,8 +267,8 @@ async fn check_removal(
 ) -> Result<(), Failure> {
     let id = &member.id;
     if !is_forgotten {
-        // With the current map, the member begins no more imports. If it has a newer map or does
-        // not answer, the report shows that.
+        // Send the member the current map, so that it begins no more imports. If it has a newer map
+        // or does not answer, the report shows that.
         let _ = set_map(node, member, current, deadline).await;
     }
     let mut report = clusters::report(node, member, current.epoch()).await;

@@ -1,4 +1,4 @@
-//! Asks a member of the shard map, which may be this node's own cluster.
+//! Sends requests to any cluster in the shard map, including this node's own.
 
 use std::time::{Duration, Instant};
 
@@ -57,9 +57,10 @@ pub async fn report(
     Err(format!("none of its nodes answers and has a leader; tried {:?}", member.urls))
 }
 
-/// Checks that the URLs which a map lists under this cluster's name lead to this cluster. They do
-/// not if it was restored from a backup somewhere else, or was removed and its name was used again.
-/// Such a cluster must not take slots. The error is a human-readable reason.
+/// Checks that the URLs which a map lists under this cluster's name lead to this cluster. The check
+/// fails if this cluster was restored from a backup somewhere else, or if it was removed and
+/// another cluster took its name. Such a cluster must not take slots. The error is a human-readable
+/// reason.
 pub async fn check_own_urls(node: &KvNode, me: &Member) -> Result<(), String> {
     let Member { id, urls, .. } = me;
     match raft_cluster_at(node, me).await {

@@ -23,12 +23,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cluster waits after it has found that its URLs do not lead to itself.
 const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 
-/// How long a step may take, except for a piece. After that it is tried again, with another node if
-/// it is a request to the source.
+/// The timeout for any step except copying a piece (a batch of keys). A step that times out is
+/// retried. A request to the source cluster is retried on another of its nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long fetching or committing a piece may take. A piece may contain a very large value, and
-/// one piece of each move visits all keys of the source.
+/// for one piece of each move the source has to scan all its keys.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub async fn run(node: Arc<KvNode>) {
@@ -41,7 +41,7 @@ pub async fn run(node: Arc<KvNode>) {
             let store = serving.store.view();
             let step = importer.step(serving.handle.now(), &store, input);
             log_problem(&store, &mut last_problem);
-            // While a view exists, each write copies a part of the store.
+            // Drop the view now: while it exists, each write has to copy a part of the store.
             drop(store);
             if let Some(pause) = importer.take_pause() {
                 log::debug!("writes to the slots have waited for up to {pause:?}");
@@ -107,7 +107,7 @@ async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
             log::debug!("{id}: copy");
             timeout = PIECE_TIMEOUT;
         }
-        // The node that is asked now may lag behind, so the nodes take turns.
+        // Ask a different node each time, because any one node may lag behind.
         ShardRequest::Outcome(_) => node.sharding.remote.prefer_next(&source.id),
         ShardRequest::Report { .. } => {}
     }

@@ -1,9 +1,10 @@
 //! Keeps the shard map of this cluster up to date.
 //!
 //! Every node of the cluster runs [`run`], which notices when the map in the log has changed. The
-//! leader also asks the other clusters for reports. It proposes their maps if they are newer and,
-//! in the coordinator, a map that shows the slots that have moved (`Report::next_map`). The store
-//! decides whether a map is accepted. If the store refuses a map, the reason is logged once.
+//! leader also asks the other clusters for reports. If one of them has a newer map, the leader
+//! proposes that map. The leader of the coordinator cluster also proposes maps that record
+//! completed moves (`Report::next_map`). The store decides whether a map is accepted. If the store
+//! refuses a map, the reason is logged once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +24,9 @@ const FIRST_MAP_INTERVAL: Duration = Duration::from_millis(250);
 /// How often all other clusters are asked. With a longer interval, a cluster that has missed a map
 /// takes longer to get it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// While slots move: how often the coordinator asks their destinations, and the other clusters ask
-/// the coordinator. With a longer interval, more requests are redirected or forwarded.
+/// The poll interval while slots move. The coordinator then polls the destination clusters, and the
+/// other clusters poll the coordinator. With a longer interval, more requests are redirected or
+/// forwarded.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read barrier or a proposal may take. After that the next round tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +62,7 @@ pub async fn run(node: Arc<KvNode>) {
         // Read the ownership again: it may have changed while the clusters were asked.
         let ownership = serving.store.ownership().unwrap_or(ownership);
         let Some(map) = Report::next_map(&ownership, &reports) else { continue };
-        // The new member may be another cluster that has got the name of this one.
+        // The new map adds a member with our name, but that may be a different cluster.
         if let Some(me) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
             && let Err(why) = clusters::check_own_urls(&node, me).await
         {
@@ -105,7 +107,8 @@ impl Proposer<'_> {
         if self.serving.handle.read_barrier(Some(Instant::now() + TIMEOUT)).await.is_err() {
             return false;
         }
-        // While the keys stay the same, a map that was refused because of them is refused again.
+        // A map that was refused because of the stored keys would be refused again until they
+        // change.
         if let Some((MapRefused::HoldsKeys { .. }, revision)) = &self.refused
             && *revision == store.revision()
         {

@@ -57,7 +57,7 @@ pub struct ShardingState {
     pub misdirected: AtomicU64,
     /// Counts requests that had to wait because their keys were moving.
     pub held: AtomicU64,
-    /// How long writes may have waited in each move that this node has completed.
+    /// For each move that this node has completed, the longest time that writes may have waited.
     pub pauses: Histogram,
     /// The epoch (version number) of the current shard map; 0 if there is no map.
     epoch: watch::Sender<u64>,

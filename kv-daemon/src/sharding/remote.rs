@@ -3,9 +3,9 @@
 //!
 //! The request is `POST /carp/ask`, with a body encoded by `kv_service::codec`. The response
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
-//! little-endian. The header `KV-Forwarded` counts how often the request was forwarded,
-//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response has the id of
-//! the Raft cluster that answers in `KV-Raft-Cluster`.
+//! little-endian. The header `KV-Forwarded` counts how often the request was forwarded, and
+//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response has the id of the
+//! Raft cluster that answers in `KV-Raft-Cluster`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -94,8 +94,8 @@ impl RemoteClusters {
                 }
             };
             match forwarded {
-                // A host that drops packets may have taken all the time. Then the next request must
-                // not begin with the same host.
+                // A host that drops packets may have used up the whole timeout. The next request
+                // must then try another host first.
                 Forwarded::NothingSent if give_up_at <= Instant::now() => {
                     self.prefer(cluster, position + 1);
                 }

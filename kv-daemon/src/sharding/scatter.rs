@@ -60,20 +60,20 @@ async fn list_covering_all(
     deadline: Instant,
     origin: RequestOrigin,
 ) -> Result<(Listed, Vec<u64>), Failure> {
-    let (newest_epoch, mut late) = (&AtomicU64::new(0), Reason::Deadline);
+    let (newest_epoch, mut timeout_reason) = (&AtomicU64::new(0), Reason::Deadline);
     loop {
         let ownership = serving.store.ownership();
         let scatter = Scatter { node, ownership, query, level, origin, deadline, newest_epoch };
         let listed = tokio::time::timeout_at(deadline.into(), scatter.list()).await;
-        if let Some(listed) = listed.unwrap_or(Err(Failure::without_outcome(late)))? {
+        if let Some(listed) = listed.unwrap_or(Err(Failure::without_outcome(timeout_reason)))? {
             return Ok(listed);
         }
         let epoch = newest_epoch.load(Ordering::Relaxed);
         let is_behind = serving.store.map_epoch() < Some(epoch);
-        late = if is_behind { Reason::MapBehind { epoch } } else { Reason::Moving };
+        timeout_reason = if is_behind { Reason::MapBehind { epoch } } else { Reason::Moving };
         let pause = if is_behind { RETRY_PAUSE } else { MOVE_PAUSE };
         if deadline <= Instant::now() + 2 * pause {
-            return Err(Failure::without_outcome(late));
+            return Err(Failure::without_outcome(timeout_reason));
         }
         tokio::time::sleep(pause).await;
     }
@@ -105,8 +105,8 @@ pub async fn delete(
         if after == before {
             return Ok((sum, revision));
         }
-        // Keys may have moved to a cluster that had been asked already. With the retry key, the
-        // clusters would only repeat their answers.
+        // Keys may have moved to a cluster that had already done its delete, so delete again. Drop
+        // the retry key, or the clusters would only repeat their earlier answers.
         (before, request) = (after, request.with_retry_key(None));
     }
 }

@@ -19,7 +19,7 @@ use kv_service::request::EventId;
 #[derive(Debug, Default)]
 struct Watchers {
     by_number: BTreeMap<u64, Arc<Signal>>,
-    /// The batch of changes (`step` in `Interests::wake`) for which these watches were last woken.
+    /// The batch of changes (`batch` in `Interests::wake`) for which these watches were last woken.
     woken_in: Cell<Option<EventId>>,
 }
 
@@ -61,11 +61,11 @@ impl Interests {
     }
 
     /// Wakes the watches whose range may contain this key. Changes are processed in batches, and
-    /// `step` is the id at which the current batch starts. A watch is woken at most once per batch.
-    pub fn wake(&self, key: &[u8], step: EventId) {
+    /// `batch` is the id at which the current batch starts. A watch wakes at most once per batch.
+    pub fn wake(&self, key: &[u8], batch: EventId) {
         let wake = |watchers: &Watchers| {
-            if watchers.woken_in.replace(Some(step)) != Some(step) {
-                watchers.by_number.values().for_each(|wake| wake.raise(step.revision));
+            if watchers.woken_in.replace(Some(batch)) != Some(batch) {
+                watchers.by_number.values().for_each(|wake| wake.raise(batch.revision));
             }
         };
         if let Some(watchers) = self.keys.get(key) {

@@ -182,7 +182,7 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
             let history = node.watches.compacted_history.find(next.revision, node.started);
             history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
         });
-        // No key changes when slots come or leave, but their watches have to notice it.
+        // A slot move changes no key, but the watches of its keys still have to notice the move.
         if next.revision <= store.last_move() {
             interests.wake_all();
         }

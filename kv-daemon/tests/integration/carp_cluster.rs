@@ -363,8 +363,8 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
     }
 }
 
-/// A map that gives slots to another cluster sets only their targets. They then move with their
-/// keys, whether the map comes in a request or from the file of the coordinator.
+/// A map that gives slots to another cluster sets only their targets. The slots then move with
+/// their keys, whether the map came in a request or from the coordinator's map file.
 #[test]
 fn a_map_with_other_owners_makes_slots_move() {
     let mut clusters = Clusters::start(&["a", "b"]);
@@ -498,7 +498,8 @@ fn the_map_can_be_read_in_several_formats() {
         crate::support::http::send_once(port, &Request::get("/carp?wait=1&timeout=100s"))
     });
     let mut second = clusters.short_map(2, &["a", "b"]);
-    // So few slots move that the node still has the first map afterwards.
+    // Move only a few slots, so that the first map is still among the node's recent maps
+    // afterwards.
     second["members"][0]["weight"] = json!(33);
     second["members"][1]["weight"] = json!(31);
     assert_eq!(clusters.put_map("a", &second.to_string()).status, 200);

@@ -3,7 +3,7 @@
 //!
 //! By default each step is tried with one of the three leaders. All 24 combinations run with
 //! `KILLS=24 cargo test -p kv-daemon --test integration carp_kills -- --nocapture`, which prints
-//! where each kill has really landed.
+//! the step at which each kill really happened.
 //!
 //! The destination's leader logs each step before it takes it. The test stops that process when it
 //! reads the line. If the process has got further by then, the test tries again with the next move.
@@ -22,9 +22,9 @@ use crate::support::cluster::Cluster;
 use crate::support::http::{Request, send_once};
 use crate::support::{TIMEOUT, number_from_env};
 
-/// The steps as the log names them. `stage` makes the destination ready if it follows `freeze`.
-/// `publish` is not logged: it stands for the time after the activation, in which the coordinator
-/// publishes the new owner and the source drops its keys.
+/// The steps as the log names them. Here, `stage` means only the piece after `freeze`, which makes
+/// the destination ready. `publish` is not logged: it stands for the time after the activation, in
+/// which the coordinator publishes the new owner and the source drops its keys.
 const STEPS: [&str; 8] =
     ["import", "export", "copy", "freeze", "stage", "release", "activate", "publish"];
 
@@ -172,7 +172,7 @@ fn begin_move(array: &Array, map: &ShardMap) -> u64 {
     array.runtime.block_on(array.client.set_shard_map(map)).unwrap().epoch
 }
 
-/// The states that some slots have at this node only during a move, or `at rest`.
+/// The move-related slot states that occur at this node, or `at rest` if there are none.
 fn states(port: u16) -> String {
     let metrics = send_once(port, &Request::get("/metrics")).unwrap();
     let is_resting = |state: &SlotState| matches!(state, SlotState::Serving | SlotState::Elsewhere);

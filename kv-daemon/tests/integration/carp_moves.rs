@@ -90,7 +90,7 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let range_watch = Watch::start(&array, KeyRange::with_prefix(client_load::PREFIX.as_bytes()));
     let key_watch = Watch::start(&array, KeyRange::of_key(client_load::key(0).as_bytes()));
     let load = ClientLoad::start(&array, 2);
-    // The map that the cluster would make itself has 32 times as many slots to move.
+    // Use a small map: the default one would have 32 times as many slots to move.
     let slots = SlotBits::new(9).unwrap();
     let first_map = ShardMap::with_members("kv", slots, 0, vec![array.member(0)]).unwrap();
     array.runtime.block_on(array.client.set_shard_map(&first_map)).unwrap();

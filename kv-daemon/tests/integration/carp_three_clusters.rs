@@ -25,8 +25,8 @@ const CLUSTERS: [&str; 3] = ["a", "b", "c"];
 const NODES: usize = 3;
 /// The number of threads that read and write at the same time.
 const WORKERS: usize = 12;
-/// The number of writers while a leader is killed: two for each of the seven combinations of owner
-/// and cluster in [`kill_a_leader`].
+/// The number of writers while a leader is killed: two for each of the seven pairs of owning
+/// cluster and contacted cluster in [`kill_a_leader`].
 const WRITERS: usize = 14;
 /// How long the load runs before a leader is killed.
 const LOAD_BEFORE_KILL: Duration = Duration::from_secs(1);

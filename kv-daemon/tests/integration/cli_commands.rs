@@ -6,7 +6,7 @@ use crate::support::kv::{KvOutput, command, kv, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use serde_json::json;
 
-/// A node, and a function that runs `kv` with its port.
+/// A single node, with a method that runs `kv` against it.
 struct Node {
     node: OneNode,
     port: String,

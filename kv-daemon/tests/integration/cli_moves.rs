@@ -84,7 +84,7 @@ fn moves_are_paused_limited_resumed_and_cancelled() {
     let shown = expect(&array, &["carp", "show"], 0, "");
     assert!(shown.text().starts_with("a\t1\tactive\t512\t50.00%\t256\t"), "{shown:?}");
 
-    // Ctrl-C ends only the command.
+    // Ctrl-C ends only the command, not the moves.
     let mut watch = command(&["-p", &array.port(0).to_string(), "carp", "moves", "--watch"]);
     let mut watch = watch.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let (mut messages, mut text) = (BufReader::new(watch.stderr.take().unwrap()), String::new());
@@ -148,7 +148,7 @@ fn a_lease_that_holds_up_a_move_is_named() {
     expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
 }
 
-/// A lock has a lease and a queue of keys, and those who wait for it have a watch.
+/// A lock uses a lease, a queue of keys, and a watch for each waiter. All must survive the move.
 #[test]
 fn a_lock_is_held_and_handed_over_after_its_slot_has_moved() {
     let array = two_and_a_spare();
@@ -168,7 +168,7 @@ fn a_lock_is_held_and_handed_over_after_its_slot_has_moved() {
             array.change(add.clone());
         }
     }
-    // Only the holder keeps its input, so the others would end at once if they got the lock now.
+    // Close the input of the waiters, so that they would end at once if they wrongly got the lock.
     processes[1..].iter_mut().for_each(|process| drop(process.stdin.take()));
     assert_eq!((queue(), fences.exists()), (3, false));
     for mut process in processes {

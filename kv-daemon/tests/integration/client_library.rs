@@ -270,8 +270,9 @@ async fn a_redirect_is_followed_and_remembered() {
     assert_eq!((a.requests(&path).len(), b.requests(&path).len()), (1, 2));
 }
 
-/// A server that has a map of two clusters, which are both at its own URL. `react` answers the
-/// requests for keys; it gets a function that makes a redirect with a slot epoch.
+/// A server whose map has two clusters, both at the server's own URL. `react` answers the requests
+/// for keys. Its arguments are the number of earlier requests, and a function that builds a
+/// redirect with a given slot epoch.
 fn redirecting_to_itself(
     react: impl Fn(usize, &dyn Fn(u32) -> Reaction) -> Reaction + Send + Sync + 'static,
 ) -> FakeServer {
@@ -312,7 +313,7 @@ async fn outdated_redirects_are_retried_with_pauses_until_the_timeout() {
     assert!(server.requests("/kv/k").len() < 10);
 }
 
-/// The answers that are kept for retries move with their slot.
+/// Repeating the write is safe, because the answers stored for retries move with their slot.
 #[tokio::test]
 async fn a_write_with_unknown_outcome_is_repeated_at_the_new_owner() {
     let server = redirecting_to_itself(|earlier, moved| match earlier {

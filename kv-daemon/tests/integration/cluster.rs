@@ -251,7 +251,7 @@ fn leadership_is_transferred_on_request() {
     let follower = cluster.others(leader)[0];
     let body = format!("{{\"id\":\"{}\"}}", cluster.name(follower));
     let transfer = Request::post("/cluster/leader", body.as_bytes());
-    // Any node takes the request.
+    // Any node accepts the request.
     let answer = cluster.call(follower, &transfer);
     assert_eq!((answer.status, &answer.json()["id"]), (200, &json!(cluster.name(follower))));
     assert_eq!(cluster.wait_leader(), follower);

@@ -58,7 +58,7 @@ fn numbers(text: &str) -> Vec<u64> {
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
-/// pitfall 49: a flipped bit in an acknowledged record is not a torn write if other records follow.
+/// Pitfall 49: a flipped bit in an acknowledged record is not a torn write if other records follow.
 #[test]
 fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
     let sandbox = Sandbox::new();
@@ -148,7 +148,7 @@ fn damaged_data_behind_a_link_is_not_replaced() {
     assert!(daemon.stderr().contains("a mount point or a link"), "{}", daemon.stderr());
 }
 
-/// pitfall 48: a power failure during the last write. One sector of the batch was not written, and
+/// Pitfall 48: a power failure during the last write. One sector of the batch was not written, and
 /// nothing follows it. The batch was not acknowledged, so the node removes it.
 #[test]
 fn pitfall_48_a_torn_last_batch_is_trimmed_and_the_node_starts() {

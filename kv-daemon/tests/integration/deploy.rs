@@ -109,7 +109,7 @@ fn the_settings_of_the_containers_are_valid() {
     assert_eq!(check(&settings, ""), expected);
 }
 
-/// The health check of the image is about one node: it succeeds while the others are down.
+/// The image's health check tests only its own node: it succeeds while the others are down.
 #[test]
 fn the_health_check_of_the_image_asks_one_node() {
     let image = read("Dockerfile");
@@ -143,7 +143,8 @@ fn the_metrics_of_the_dashboard_and_the_alerts_exist() {
     let leader = cluster.wait_leader();
     cluster.put(leader, "/kv/a", b"1");
     let served = cluster.call(leader, &Request::get("/metrics"));
-    // Samples, not families: a histogram has the names `..._bucket`, `..._sum` and `..._count`.
+    // Use the sample names, not the metric families: a histogram's samples are named `..._bucket`,
+    // `..._sum` and `..._count`.
     let samples = served.text().lines().filter(|line| !line.starts_with('#'));
     let served: BTreeSet<&str> = samples.filter_map(|line| line.split([' ', '{']).next()).collect();
     for (file, at_least) in
@@ -213,7 +214,7 @@ fn the_debian_package_can_be_built_and_its_programs_run() {
     assert!(fs::read_to_string(completions).unwrap().contains("_kv()"));
     assert!(root.join("usr/share/man/man1/kv-put.1.gz").exists());
 
-    // The unit names the program where the package installs it.
+    // The systemd unit must refer to the path at which the package installs the program.
     let unit = fs::read_to_string(root.join("usr/lib/systemd/system/kv-daemon.service")).unwrap();
     let unit = unit.replace("/usr/bin", root.join("usr/bin").to_str().unwrap());
     let file = sandbox.path("kv-daemon.service");

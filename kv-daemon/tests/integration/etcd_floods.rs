@@ -82,8 +82,8 @@ fn floods_take_no_more_memory_than_their_connection_may() {
             .concat(),
         ),
         ("noise", (0..100_000).map(|_| random.next() as u8).collect()),
-        // The remaining floods come last: they free much memory, which later floods would reuse
-        // without any visible growth.
+        // These three floods must come last. They allocate and free a lot of memory, which a later
+        // flood could reuse without any visible growth.
         ("unread values", streams(1000, &|id| call(id, "KV/Range", &get))),
         ("unread events", streams(1000, &|id| call(id, "Watch/Watch", &watch))),
         ("resets", streams(20_000, &|id| [call(id, "KV/Range", &get), reset(id)].concat())),
@@ -184,7 +184,7 @@ fn half_sent_requests_leave_memory_for_the_responses_to_others() {
     assert_eq!(other.call::<RangeResponse>("KV/Range", &get).unwrap().kvs.len(), 1);
 }
 
-/// Regression: a short response used to wait for ever for a client without room for it.
+/// Regression: a short response used to wait forever if the client's flow-control window was zero.
 #[test]
 fn a_call_ends_if_its_client_has_no_room_for_a_short_response() {
     let node = OneNode::start_with("", |config| config.http.write_timeout = Duration::from_secs(1));

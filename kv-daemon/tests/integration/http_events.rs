@@ -78,7 +78,7 @@ fn a_token_sees_only_its_own_keys_and_only_while_it_is_valid() {
     let mixed = json!({"success": [put("app/a"), put("secret")]}).to_string();
     let guarded = json!({"compare": [{"key": "secret", "value": "1"}], "success": [put("app/a")]});
     let (guarded, large) = (guarded.to_string(), "x".repeat(20_000));
-    // A request, and what the writer and the limited token see of it.
+    // Each row is a request, then how its log entry appears to the writer and to the limited token.
     let writes = [
         ("PUT", "/kv/app/a", "1", "put app/a", "put app/a"),
         ("PUT", "/kv/secret", "1", "put secret", "hidden"),

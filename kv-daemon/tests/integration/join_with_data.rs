@@ -2,8 +2,8 @@
 //!
 //! `JOIN_KEYS=1000000 cargo test -p kv-daemon --test integration join_with_data -- --nocapture`
 //! prints how long that takes, and the latency of writes before, during and after the join. With
-//! `JOIN_IDLE=1` the new nodes get only the processor time that nobody else wants, so that they take
-//! none from the leader, as if they had machines of their own.
+//! `JOIN_IDLE=1` the new nodes run at idle priority. They then take no CPU time from the leader, as
+//! if they had machines of their own.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,8 @@ fn two_nodes_join_one_with_data() {
     let keys = number_from_env("JOIN_KEYS", 2000);
     fill(cluster.ports()[0], keys);
 
-    // The keys have made a snapshot due. It must not slow down the writes that serve as a baseline.
+    // Writing the keys has triggered a snapshot. Wait for it, so that it does not slow down the
+    // baseline measurement.
     wait_until("no snapshot is being written", || {
         cluster.call(0, &Request::post("/cluster/snapshot?timeout=60s", b"")).status == 200
     });

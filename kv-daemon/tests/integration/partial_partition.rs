@@ -24,7 +24,8 @@ fn quorum_loss() {
     });
 }
 
-/// Three nodes form a chain: the leader reaches one follower only, which reaches both nodes.
+/// Three nodes form a chain: the leader reaches only one follower, and that follower reaches both
+/// other nodes.
 #[test]
 fn chained() {
     measure("chained", 3, |leader, others| (others[0], vec![(leader, others[1])]));

@@ -42,7 +42,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/", "r"),
     ("GET", "/ui", "-"),
     ("GET", "/ui/main.js", "-"),
-    // A valid stream would never end. The token is checked before the parameter.
+    // A valid stream would never end, so add an invalid parameter. The token is checked first.
     ("GET", "/events?unknown", "r"),
     ("GET", "/health", "r"),
     ("GET", "/livez", "-"),

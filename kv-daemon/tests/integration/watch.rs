@@ -241,8 +241,8 @@ fn a_long_poll_waits_although_the_last_change_of_the_key_is_forgotten() {
 }
 
 /// `WATCHERS=8000 cargo test --release -p kv-daemon --test integration many_watchers --
-/// --nocapture` shows what idle watchers cost, and how soon a change reaches 1000 more watchers,
-/// all on the same key.
+/// --nocapture` shows how much memory idle watchers use. It also measures how soon a change reaches
+/// another 1000 watchers that all watch the same key.
 #[test]
 fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
     let mut cluster = Cluster::start(1, &[]);
@@ -294,8 +294,8 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
     assert!(!received.contains("compacted"), "{received}");
 }
 
-/// The server detects a dead client only by sending to it. Regression: a watch that unrelated
-/// changes kept waking never sent a progress event.
+/// The server detects a dead client only by sending to it. Regression: if unrelated changes kept
+/// waking a watch, it never sent a progress event.
 #[test]
 fn a_watch_that_is_often_woken_in_vain_still_sends_its_progress() {
     let node = OneNode::start("");

@@ -1,5 +1,5 @@
-//! The Cluster, Log and Rates panels of the web page, and its tokens, in a browser and with real
-//! nodes.
+//! Tests the web page in a browser, with real nodes: the Cluster, Log and Rates panels, and access
+//! tokens.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::support::{SetOnDrop, number_from_env, wait_until};
 /// The statuses with which requests are refused during an election or a change of the members.
 const TRANSIENT: [&str; 3] = ["409", "503", "504"];
 
-/// Confirms the open dialog, and again while the change is refused.
+/// Confirms the open dialog, and retries for as long as the change is refused.
 fn confirm(tab: &Tab<'_>) {
     wait_until("the change is accepted", || {
         tab.click("dialog .primary", "");
@@ -49,7 +49,8 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     tab.click("[name=replica]", "");
     tab.press("Enter");
     tab.wait_text("dialog .bad", &format!("No node answers at {fourth}"));
-    // The new node waits for the others to be new too, so it does not join by itself.
+    // Give the new node a peer that never answers, so that it neither forms a cluster nor joins one
+    // by itself.
     cluster.setup(3).peers = vec![format!("127.0.0.1:{}", cluster.sandbox.port())];
     cluster.start_node(3);
     confirm(&tab);
@@ -114,7 +115,7 @@ fn the_log_and_the_rates_go_on_while_the_leader_is_killed() {
     });
     browser.assert_clean_console(&[]);
 
-    // The page outlives its own node.
+    // The page keeps working after the node that served it is killed.
     cluster.kill(follower);
     tab.wait_text(".verdict", "The node does not answer. Try node");
     cluster.start_all();
@@ -135,7 +136,8 @@ fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     tab.wait_count(&format!(".entry.applied[title^='entry {index} ']"), 3);
     let others = cluster.others(survivor);
     others.iter().for_each(|other| cluster.kill(*other));
-    // Usually the leader has not given up yet, and appends it. Otherwise the page repeats it.
+    // Usually the leader has not stepped down yet, and appends the write. Otherwise the page
+    // retries the write.
     tab.click("button", "Try a write");
 
     tab.wait_text(".verdict", "Only 1 of 3 voting nodes answers, and a write needs 2.");
@@ -197,7 +199,7 @@ fn the_page_can_do_only_what_its_token_allows() {
     tab.wait_text("td", "put app/color");
     tab.wait_text("td", "your token may not see it");
     assert!(!tab.text("body").contains("secret"));
-    // The follower gets the cursors of the others from the leader, with its certificate.
+    // The follower uses its certificate to ask the leader for the log positions of the other nodes.
     tab.wait_count(".entry.applied[title^='entry 1 ']", 3);
 
     tab.click("nav a", "Cluster");

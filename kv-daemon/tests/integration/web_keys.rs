@@ -1,4 +1,5 @@
-//! The Keys panel of the web page, in a browser and with three real nodes, and what the page costs.
+//! Tests the Keys panel of the web page in a browser, with three real nodes. Also measures the
+//! page's CPU cost and speed.
 //!
 //! `COST_SECONDS=20 cargo test --workspace --test integration web_keys::ten -- --nocapture`
 //! prints the figures of `docs/performance.md`.
@@ -46,13 +47,13 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     }
     let tab = browser.open_panel(cluster.ports()[1], "keys");
 
-    // Markup in keys and values is only text.
+    // Markup in keys and values is shown as plain text.
     tab.click(".row", MARKUP);
     wait_value(&tab, MARKUP);
     tab.wait_text(".editor h2", MARKUP);
     assert_eq!(tab.evaluate("document.images.length"), 0);
 
-    // With the keyboard, to a key that is not text and that a URL could mistake for a path.
+    // Navigate by keyboard to a binary key that contains `../`, which is special in a URL.
     for folder in ["../", "\\xff\\x00"] {
         tab.press("ArrowDown");
         tab.press("ArrowRight");
@@ -78,7 +79,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     tab.wait_text(".editor", "expires 1 h after each write");
     assert_eq!(cluster.get(2, "/kv/app/config"), br#"{"retries":2}"#);
 
-    // A value that the user has not edited follows the store.
+    // The editor shows changes from the store, as long as the user has not edited the value.
     cluster.put(2, "/kv/app/config", b"theirs");
     wait_value(&tab, "theirs");
 
@@ -182,7 +183,8 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     browser.assert_clean_console(&[]);
 }
 
-/// The processor time of two nodes in percent of a core, while keys are written at the second one.
+/// The CPU usage of two nodes in percent of a core, while the second one receives `writes` writes
+/// per second.
 fn cpu_percent(cluster: &mut Cluster, nodes: [usize; 2], writes: u32, seconds: usize) -> [f64; 2] {
     let processes = nodes.map(|node| cluster.daemon(node).id());
     let nanos = |process: u32| -> f64 {

@@ -5,7 +5,7 @@ use crate::support::daemon::Setup;
 use crate::support::dev::DevDir;
 use crate::support::http::{Request, send_once};
 
-/// How many colors the slot map has at the left edges of its squares.
+/// A script that counts the distinct colors in the leftmost pixel column of the slot map.
 const COLORS: &str = "new Set(new Uint32Array(document.querySelector('canvas').getContext('2d')
     .getImageData(0, 0, 1, 512).data.buffer).filter((_, y) => y % 4 == 0)).size";
 

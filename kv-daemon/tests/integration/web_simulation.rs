@@ -1,4 +1,5 @@
-//! The simulator's page of a failing seed, which draws the logs with the code of the web page.
+//! Tests the HTML page that the simulator writes for a failing seed. That page draws the logs with
+//! the same code as the daemon's web page.
 
 use raft_core::prelude::*;
 use raft_core::typed::Typed;

@@ -15,7 +15,7 @@ pub(super) fn obstacle(bootstrap: &Bootstrap) -> Option<String> {
         .or_else(|| duplicate_name(bootstrap))
 }
 
-/// The most helpful of the reasons that apply: permanent ones first, temporary ones last.
+/// Returns the most helpful reason that applies. Permanent reasons come before temporary ones.
 pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
     let has_cluster = peer_has_a_cluster(bootstrap);
     if let Some(damaged) = &bootstrap.damaged {

@@ -1,5 +1,5 @@
-//! What a node says about itself when another node asks (`GET /raft/hello` in kv-daemon). Answering
-//! commits the node to nothing and changes nothing.
+//! A node's description of itself, sent in answer to a hello request (`GET /raft/hello` in
+//! kv-daemon). Answering is not a promise and changes no state.
 
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};

@@ -9,15 +9,15 @@
 //! 2. It asks all of them again. If every node answers that it is fresh and has the same digest,
 //!    all agree on the set, and the set becomes the cluster ([`BootstrapDecision`]).
 //!
-//! Every node then writes the same membership to its log, as entry 1 of term 1, and after that the
-//! cluster id. From then on only the log determines the membership. At a restart `--peers` is only
-//! compared with that membership ([`check_restart`]).
+//! Every node then writes the same membership to its log, as entry 1 of term 1. After that it
+//! stores the cluster id. From then on only the log determines the membership. At a restart
+//! `--peers` is only compared with that membership ([`check_restart`]).
 //!
 //! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
-//! the result ([`node::form`](crate::node::form)). kv-daemon is such a caller, and so is
-//! [`Node::open_member`](crate::node::Node::open_member), which is all that most programs need. The
-//! comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); a [`Wording`] sets the
-//! option names used in messages to operators.
+//! the result ([`node::form`](crate::node::form)). Most programs only need
+//! [`Node::open_member`](crate::node::Node::open_member), which does this for them. kv-daemon does
+//! it itself. The comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); a
+//! [`Wording`] sets the option names used in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the

@@ -15,9 +15,9 @@ pub struct RestartCheck {
     pub new_address: Option<String>,
 }
 
-/// Compares the flags of a restarting node with the newest membership on its disk. An empty
-/// membership (the log contains none yet) matches all flags. So does a membership without this
-/// node: it may be uncommitted, which the node can find out only once it is running.
+/// Compares the flags of a restarting node with the newest membership on its disk. Reports nothing
+/// if the log contains no membership yet, or if the membership does not list this node. Such a
+/// membership may be uncommitted, and the node can find that out only once it is running.
 pub fn check_restart(
     me: &Identity,
     peers: &[PeerSpec],

@@ -15,10 +15,10 @@
 //!
 //! **At most one cluster can form.** A node decides only when every other member has confirmed its
 //! set, in answer to a question that was sent after the set had last changed. After the decision
-//! the set never changes. Now suppose that two members, A and B, formed different clusters. B
-//! confirmed A's set when that was already final. Because B formed with another set, its own set
-//! changed after that. So B's set became final later than A's. In the same way, A's set became
-//! final later than B's: a contradiction.
+//! the set never changes. Now suppose that two members, A and B, formed different clusters. When B
+//! confirmed A's set, A's set was already final. B formed its cluster with a different set, so B's
+//! set must have changed after that confirmation. So B's set became final later than A's. In the
+//! same way, A's set became final later than B's: a contradiction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,9 +34,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The shortest time between two rounds, unless the set of nodes has changed.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
-/// How long a fresh node should listen for calls of an existing cluster before it forms a new one.
-/// This is long enough for the members of an existing cluster to notice that their leader is gone,
-/// and to contact every silent member.
+/// How long a fresh node should wait to be contacted by an existing cluster before it forms a new
+/// one. This is long enough for the members of an existing cluster to notice that their leader is
+/// gone, and to contact every silent member.
 pub fn listen_time(election_timeout_min: Duration) -> Duration {
     election_timeout_min.saturating_mul(2).saturating_add(Duration::from_millis(700))
 }
@@ -58,7 +58,8 @@ pub struct Bootstrap {
     version: String,
     pub(super) peers: Vec<Peer>,
     /// The number of the current round. In each round every address is asked once. A new round
-    /// begins when the set changes, or some time after every question of the last one has ended.
+    /// begins when the set changes, or some time after all questions of the previous round were
+    /// answered or failed.
     round: u64,
     round_began: Time,
     last_request_id: u64,
@@ -103,7 +104,7 @@ pub struct HelloRequest {
     pub address: String,
 }
 
-/// The cluster that some nodes form.
+/// A new cluster: its first membership and its id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Formation {
     /// Its first membership, to be written as entry 1 of term 1.
@@ -141,7 +142,8 @@ impl Bootstrap {
     }
 
     /// Starts to form a cluster of one node, after the time `listen`. If a member of an existing
-    /// cluster calls before that, this node has lost its disk, and returns to that cluster instead.
+    /// cluster makes contact before then, this node was a member and has lost its disk. It then
+    /// rejoins that cluster instead.
     pub fn alone(me: Identity, listen: Duration, version: &str, now: Time) -> Bootstrap {
         Bootstrap { may_form_alone: true, ..Bootstrap::new(me, Vec::new(), listen, version, now) }
     }

@@ -29,7 +29,7 @@ use crate::types::{ClusterId, Entry, Index, LogPosition, NodeId, Term};
 use crate::write::SnapshotMeta;
 
 /// The largest frame that any valid [`Config`](crate::config::Config) allows, a little more than 1
-/// GiB. This node's own settings do not limit the frames of its peers: a follower that refused the
+/// GiB. The limit does not depend on this node's own settings: a follower that refused the
 /// large entries of its leader could never catch up.
 pub const FRAME_BYTES_MAX: usize = ENTRY_BYTES_LIMIT as usize + HEAD_BYTES_MAX + (1 << 20);
 

@@ -19,9 +19,9 @@ pub(crate) struct Campaign {
     pub(crate) deadline: Time,
     /// The answers so far, without our own vote.
     votes: BTreeMap<NodeId, bool>,
-    /// The id of the first request of this campaign. Answers to earlier requests are ignored: they
-    /// may date from before a crash, and grant a vote in this term for a log that this node has
-    /// since lost.
+    /// The id of the first request of this campaign. Answers to earlier requests are ignored. Such
+    /// a request may date from before a crash, so the vote may have been granted on the basis of
+    /// log entries that this node has since lost.
     first_request: u64,
 }
 

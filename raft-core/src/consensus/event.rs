@@ -15,8 +15,8 @@ use crate::write::{SnapshotMeta, Write};
 /// An input to the core.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Time has passed. Needed when [`deadline`](super::Raft::deadline) is reached, harmless
-    /// before.
+    /// Time has passed. Must be sent when [`deadline`](super::Raft::deadline) is reached; sending
+    /// it earlier is harmless.
     Wake,
     /// A message arrived. No message that the codec accepts makes the core panic.
     Receive(Message),
@@ -79,7 +79,7 @@ pub struct Effects {
     pub write: Option<Write>,
     /// Messages that may be sent now.
     pub send: Vec<Message>,
-    /// A durable snapshot that has to replace the contents of the state machine; then answer with
+    /// A durable snapshot to load into the state machine. When that is done, answer with
     /// `Event::Restored`. Until then no entries are handed out to apply.
     pub restore: Option<SnapshotMeta>,
     /// Committed entries to apply, in log order, each once. Entries that the snapshot in `restore`
@@ -87,13 +87,13 @@ pub struct Effects {
     pub apply: Vec<Entry>,
     /// Chunks of a snapshot to read for a follower; answer each with `Event::Chunk`.
     pub chunks: Vec<ChunkRequest>,
-    /// For each proposal its position in the log (not committed yet), or why it was refused.
+    /// For each proposal: its position in the log (not committed yet), or why it was refused.
     pub proposals: Vec<(ProposalId, Result<LogPosition, ProposalRefusal>)>,
-    /// For each read the index that must be applied before it is answered, or why it was refused.
+    /// For each read: the index that must be applied before it is answered, or why it was refused.
     pub reads: Vec<(ReadId, Result<Index, ReadRefusal>)>,
     /// The results of leadership transfers.
     pub transfers: Vec<Result<NodeId, TransferFailure>>,
-    /// For each change of the membership its position in the log (not committed yet), or why it was
+    /// For each membership change: its position in the log (not committed yet), or why it was
     /// refused.
     pub membership_changes: Vec<(AdminRequestId, Result<LogPosition, MembershipRefusal>)>,
     /// Log messages: role changes, and every decision when [`trace`](super::Raft::trace) is on.
@@ -147,7 +147,7 @@ pub enum ProposalRefusal {
 /// Why a read was refused. A read changes nothing, so it may always be tried again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRefusal {
-    /// Neither this node nor a leader that it knows could confirm the read.
+    /// The read could not be confirmed, either by this node or by a known leader.
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -179,8 +179,9 @@ pub enum TransferFailure {
 /// A change of the membership. Repeating a change is harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner. If its `goal` is to vote or to replace a voter, it becomes a voter
-    /// by itself when it has caught up. A cluster of one waits until two learners have caught up.
+    /// Adds a node as a learner. If its `goal` is to vote or to replace a voter, it is promoted
+    /// automatically once it has caught up. A cluster of one waits until two learners have caught
+    /// up.
     Add {
         /// The node.
         id: NodeId,

@@ -314,7 +314,7 @@ impl Log {
             let kept = self.slots.split_off(count);
             self.replace_slots(kept);
         }
-        // The spare capacity after a million entries takes 64 MiB.
+        // After the log has held a million entries, its unused capacity would take 64 MiB.
         if self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to_fit();
         }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    const LEAST: Duration = Duration::from_millis(150);
+    const TIMEOUT_MIN: Duration = Duration::from_millis(150);
 
     fn at(millis: u64) -> Time {
         Time(0) + Duration::from_millis(millis)
@@ -110,15 +110,15 @@ mod tests {
     fn a_slow_connection_gets_more_time_once_it_is_measured() {
         let mut timer = LossTimer::default();
         timer.sent(1, MIB, at(0));
-        assert!(timer.is_overdue(LEAST, at(300)), "20 MB/s are assumed");
+        assert!(timer.is_overdue(TIMEOUT_MIN, at(300)), "20 MB/s are assumed");
         // The message is sent again, and both copies arrive: the connection carries 1 MiB/s.
         timer.sent(2, MIB, at(300));
         assert_eq!(timer.answered(1, at(1000)), Some(at(0)));
         timer.sent(3, MIB, at(1000));
-        assert!(!timer.is_overdue(LEAST, at(4000)), "two copies are under way before it");
+        assert!(!timer.is_overdue(TIMEOUT_MIN, at(4000)), "two copies are under way before it");
         assert_eq!(timer.answered(3, at(3000)), Some(at(1000)), "answers to both");
         assert_eq!(timer.answered(2, at(3000)), None, "late");
-        assert!(timer.is_overdue(LEAST, at(3000)), "nothing is under way");
+        assert!(timer.is_overdue(TIMEOUT_MIN, at(3000)), "nothing is under way");
     }
 
     #[test]
@@ -129,10 +129,10 @@ mod tests {
         let mut timeouts = Vec::new();
         for id in 2..20 {
             timer.sent(id, MIB, at(3000));
-            timeouts.push(timer.timeout(LEAST));
+            timeouts.push(timer.timeout(TIMEOUT_MIN));
             timer.answered(id, at(3001));
         }
         assert!(timeouts.is_sorted_by(|earlier, later| later < earlier), "{timeouts:?}");
-        assert!(timeouts[17] < LEAST * 2, "{timeouts:?}");
+        assert!(timeouts[17] < TIMEOUT_MIN * 2, "{timeouts:?}");
     }
 }

@@ -1,8 +1,8 @@
 //! Changes of the membership (thesis 4): which ones a leader accepts, how learners become voters,
 //! and how a node learns that it is no longer a member.
 //!
-//! A change that leaves the voters as they are is a single entry. Any other goes through a joint
-//! membership, in which the new and the old voters decide together:
+//! A change that does not affect the voters is a single entry. Any other change goes through a
+//! joint membership, in which the new and the old voters decide together:
 //!
 //! ```text
 //!   voters A  ->  voters B outgoing A (joint)  ->  voters B
@@ -12,7 +12,7 @@
 //!
 //! The rules:
 //! - A leader appends a membership only after an entry of its own term is committed, and the
-//!   membership before is committed too. So a log never contains two uncommitted ones.
+//!   previous membership is committed too. So a log never contains two uncommitted memberships.
 //! - A node campaigns if it is a voter of its newest membership. As long as that membership may be
 //!   uncommitted, the voters of the previous membership may campaign too: perhaps only a removed
 //!   voter has the entries that the others need.
@@ -29,7 +29,7 @@ use super::raft::{Common, Raft, Role};
 use crate::membership::{LearnerGoal, MEMBERS_MAX, Member, Membership};
 use crate::types::{AdminRequestId, Entry, Index, LogPosition, NodeId, Payload, Time};
 
-/// The rounds by which a leader finds out whether a learner has caught up (thesis 4.2.1). A round
+/// Tracks whether a learner has caught up, by timing rounds of replication (thesis 4.2.1). A round
 /// ends when the learner has synced and applied all entries that were committed when the round
 /// began. Applying is required so that a new voter is able to lead: a node that is still restoring
 /// its state from a snapshot could not serve clients.
@@ -47,7 +47,7 @@ impl CatchUp {
     }
 
     /// Ends the round if the learner has reached its target, and begins the next one. Returns
-    /// whether the learner has caught up: commits could wait for it without a noticeable pause.
+    /// whether the learner has caught up, so that it would not noticeably delay commits as a voter.
     fn update(&mut self, reached: Index, committed: Index, now: Time, timeout: Duration) -> bool {
         let is_short = now < self.began + timeout;
         if self.target <= reached {
@@ -259,7 +259,7 @@ impl Common {
     }
 
     /// Whether this node knows that it is no longer a member: from its own log, or from another
-    /// node. A node that was never a member in its own log may be a new one, whose log ends before
+    /// node. It is not enough that its log does not list it: the log of a new node may end before
     /// the entry that adds it.
     pub(crate) fn is_removed(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
@@ -269,9 +269,9 @@ impl Common {
         by_log || self.removed_at.is_some_and(|at| log.membership_position() <= at)
     }
 
-    /// The last committed position, if `id` is not a member at that position. The position of the
-    /// membership entry would not work: node `id` may have a newer snapshot, and would then ignore
-    /// the report as outdated (see [`Common::is_removed`]).
+    /// Returns the last committed position if `id` is not a member at that position. Returning the
+    /// position of the membership entry instead would not work: node `id` may have a newer
+    /// snapshot, and would then ignore the report as outdated (see [`Common::is_removed`]).
     pub(crate) fn removal_of(&self, id: NodeId) -> Option<LogPosition> {
         let membership = self.membership();
         let is_removed = self.log.is_membership_committed()

@@ -17,7 +17,7 @@ use crate::write::{SnapshotWrite, Write};
 /// See the top of this file.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// Ready to be handed out, except `write` and `apply`, which `take_effects` fills in.
+    /// The effects to return next. `take_effects` still has to fill in `write` and `apply`.
     pub(crate) effects: Effects,
     hard_state: Option<HardState>,
     truncate_from: Option<Index>,

@@ -186,8 +186,8 @@ impl Progress {
         is_new
     }
 
-    /// The logs are equal up to `next - 1`: starts to stream entries, beginning after the entries
-    /// of the probe that is in flight.
+    /// Starts to stream entries, now that the logs are known to match up to `next - 1`. Entries
+    /// that are already in flight with a probe are not sent again.
     pub(crate) fn replicate(&mut self) {
         if self.state == ProgressState::Probe {
             self.state = ProgressState::Replicate;
@@ -196,7 +196,8 @@ impl Progress {
         }
     }
 
-    /// Starts to look for the position up to which the logs are equal, beginning before `next`.
+    /// Starts to search for the last position at which the logs match. The first probe tests
+    /// `next - 1`.
     pub(crate) fn probe(&mut self, next: Index) {
         self.next = next.max(self.matched.next());
         self.state = ProgressState::Probe;

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::message::Body;
 use crate::types::{Index, NodeId, ReadId, Time};
 
-/// A read that waits for a read index: of this node, or of a follower that asked for one.
+/// A read that waits for a read index: either a local read, or a follower's request.
 #[derive(Debug)]
 enum PendingRead {
     Local(ReadId),

@@ -27,7 +27,7 @@ pub(crate) struct SnapshotState {
     /// Snapshots of our own state whose files are durable, and whose marks are being written to the
     /// log.
     marking: Vec<(WriteId, SnapshotMeta)>,
-    /// Our newest snapshot, if a follower needs it and it cannot be read.
+    /// The position of our newest snapshot, if reading it for a follower has failed.
     unreadable: Option<LogPosition>,
     /// The snapshot from which the state machine is currently being restored.
     restoring: Option<LogPosition>,
@@ -150,9 +150,9 @@ impl Common {
 }
 
 impl Raft {
-    /// Position and membership for a new snapshot, if one is due: because of the size or the number
-    /// of entries since the last snapshot, or because the last snapshot cannot be read. The caller
-    /// has to make sure that no snapshot is being written.
+    /// Returns the position and membership for a new snapshot, if one is due. A snapshot is due
+    /// when the log has grown enough (in bytes or entries) since the last one, or when the last one
+    /// cannot be read. The caller must ensure that no snapshot is being written.
     pub fn snapshot_due(&self) -> Option<(LogPosition, Membership)> {
         let Common { log, config, snapshots, .. } = &self.common;
         let since = snapshots.newest(log);
@@ -246,7 +246,8 @@ impl Raft {
         common.answer_chunk(&chunk, position, next_offset);
     }
 
-    /// The leader's snapshot is durable and marked here: replaces the log by it.
+    /// Replaces the log with the leader's snapshot, once the snapshot and its mark are durable
+    /// here.
     fn replace_log(&mut self, meta: SnapshotMeta, last_chunk: &UnsyncedChunk) {
         let common = &mut self.common;
         let at = meta.position;

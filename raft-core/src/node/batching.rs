@@ -3,14 +3,13 @@
 //!
 //! There are two reasons to hold requests back:
 //!
-//! - **A batch is on its way** to a majority. New requests would only wait in the core.
-//! - **A batch was just answered.** Clients that send one request after the other send their next
-//!   one now. If the requests that are already queued formed a batch at once, the new requests
-//!   would have to wait until that batch is answered, and the two groups of clients would take
-//!   turns forever, in smaller batches. So the next batch waits until as many new requests have
-//!   arrived as were answered. Clients that do not wait for an answer before the next request (an
-//!   open loop) must not suffer from this: if the expected requests do not arrive, this wait is
-//!   skipped more and more often.
+//! - **A batch is on its way** to a majority. New requests would have to wait in the core anyway.
+//! - **A batch was just answered.** Clients that wait for each answer (a closed loop) are about to
+//!   send their next requests. If the queued requests formed a batch at once, these clients would
+//!   miss it. The two groups of clients would then take turns forever, in smaller batches. So the
+//!   next batch waits until as many new requests have arrived as were answered. Clients that do not
+//!   wait for an answer before the next request (an open loop) must not suffer from this: if the
+//!   expected requests do not arrive, this wait is skipped more and more often.
 //!
 //! Both waits are measured in *rounds*: a round begins when a batch is admitted (taken by a pass),
 //! and ends when it is answered. This file uses no clock and no lock: each pass provides the time,
@@ -20,18 +19,17 @@ use std::time::Duration;
 
 use crate::types::Time;
 
-/// While a batch is on its way, requests wait for at most twice the usual time of a round, within
-/// these bounds. With larger bounds, a slow or distant majority delays requests that need not wait
-/// for it. With smaller bounds, batches are smaller than they could be whenever a round exceeds the
-/// bound.
+/// While a batch is on its way, new requests wait for at most twice the usual round time, clamped
+/// to this range. Larger bounds would delay requests needlessly when the majority is slow or
+/// distant. Smaller bounds would shrink the batches whenever a round takes longer than the bound.
 const UNDER_WAY_MIN: Duration = Duration::from_millis(1);
 const UNDER_WAY_MAX: Duration = Duration::from_millis(10);
 
-/// The longest wait for the next requests of the clients that were just answered, unless the usual
-/// round takes longer. With a larger value, queued requests wait longer for clients that have gone
-/// away. With a smaller value, a quarter of the clients miss the batch when the processor is busy
-/// sending answers.
-const RETURN_MAX: Duration = Duration::from_millis(2);
+/// How long to wait at most for the clients that were just answered to send their next requests. If
+/// the usual round time is longer, that is the limit instead. With a larger value, queued requests
+/// wait longer for clients that have gone away. With a smaller value, a quarter of the clients miss
+/// the batch when the processor is busy sending answers.
+const CLIENT_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// A wait fails if too few of the answered clients send another request. After this many failed
 /// waits in a row, only one round in 2^6 = 64 is followed by a wait.
@@ -82,8 +80,9 @@ impl BatchWindow {
     }
 
     /// Records that `count` requests were admitted. The preceding wait succeeded if three quarters
-    /// of the answered clients have sent another request. Half would prove nothing, because in an
-    /// open loop every round brings as many requests as the previous round.
+    /// of the answered clients have sent another request. A threshold of one half would be too low:
+    /// an open loop reaches it too, because every round brings as many requests as the previous
+    /// one.
     pub(crate) fn admitted(&mut self, now: Time, count: usize) {
         if count == 0 {
             return;
@@ -114,7 +113,7 @@ impl BatchWindow {
         }
         // Wait up to two rounds: one round is too short when the processor is busy sending the
         // answers.
-        let until = now + (round * 2).min(RETURN_MAX.max(self.round));
+        let until = now + (round * 2).min(CLIENT_WAIT_MAX.max(self.round));
         self.expected = Some(ExpectedClients { answered: count, held_back, until });
     }
 }

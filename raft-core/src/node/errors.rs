@@ -18,8 +18,8 @@ const NOT_LEADER: &str = "this node does not lead; ask the leader, which `status
 const NO_MAJORITY: &str =
     "check that a majority of the members runs, and that this node reaches them";
 
-/// Why a node did not start. `Debug` prints the same advice as `Display`, because that is what a
-/// `main` that returns this error shows.
+/// Why a node did not start. `Debug` prints the same advice as `Display`, because Rust prints the
+/// `Debug` form when `main` returns an error.
 #[non_exhaustive]
 pub enum OpenError {
     /// The data directory cannot be opened; the text says what to do.
@@ -48,7 +48,8 @@ pub enum OpenError {
 pub enum SubmitError {
     /// The command was not applied, and never will be. It is safe to submit it again.
     NotApplied(ProposalRefusal),
-    /// The command was not applied, because encoding it, or decoding the result, failed.
+    /// The command was not applied, because it could not be encoded, or its encoding could not be
+    /// decoded again.
     Invalid(Malformed),
     /// The command may have been applied, or may be applied later; the text says why this node
     /// cannot know. If it is submitted again, it may be applied twice. To make that harmless, give

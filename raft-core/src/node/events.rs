@@ -141,7 +141,7 @@ impl<E> EventReceiver<E> {
         lock(&self.queue.events).waiting.pop_front()
     }
 
-    /// The next event, awaited. `None`: there will be no more.
+    /// Waits asynchronously for the next event. `None`: there will be no more.
     pub async fn next(&mut self) -> Option<E> {
         poll_fn(|context| {
             let mut events = lock(&self.queue.events);

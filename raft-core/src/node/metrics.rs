@@ -86,7 +86,7 @@ counters! {
     sync_micros,
     /// Syncs that took longer than [`NodeOptions::slow_sync`](super::NodeOptions::slow_sync).
     slow_syncs,
-    /// Write requests of the consensus core that the synced batches contained.
+    /// Write requests from the consensus core that have been synced. A batch may contain several.
     writes,
     /// Bytes written to the log.
     written_bytes,

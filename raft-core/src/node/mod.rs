@@ -15,11 +15,11 @@
 //! thread that delivers an event (a message, the end of a sync) runs the step loop (`step_loop.rs`)
 //! itself if no other thread is running it. One run, called a *pass*, feeds the waiting events to
 //! the replica and dispatches the resulting work. A pass never blocks. If another thread is in a
-//! pass, the raft thread handles the event afterwards. A pass sends to the followers before the
-//! local log is written, because the network takes longer. The same thread then *writes and syncs*
-//! the log if it is allowed to block on the disk ([`Handle::receive_and_sync`]). Otherwise it
-//! *wakes* the WAL thread, as the last thing it does. No thread is woken while the waking thread
-//! holds a lock that the woken one needs.
+//! pass, the raft thread handles the event afterwards. A pass sends entries to the followers before
+//! the local log is written, because the network is the slower of the two. The same thread then
+//! *writes and syncs* the log if it is allowed to block on the disk ([`Handle::receive_and_sync`]).
+//! Otherwise it *wakes* the WAL thread, as the last thing it does. A thread never wakes another
+//! while it holds a lock that the other needs.
 //!
 //! This module makes no Raft decisions, and every queue is bounded. If a thread fails or a pass
 //! panics, the node ends: every waiting caller gets an answer, listeners get [`NodeEvent::Failed`],

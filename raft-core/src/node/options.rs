@@ -24,17 +24,17 @@ pub struct NodeOptions {
     pub request_timeout: Duration,
     /// How many messages, proposals and reads may be queued for the node to process.
     pub inbox: InboxLimits,
-    /// The maximum number of proposals that may wait for an answer, and, separately, of waiting
-    /// reads. Default 131,072. A lower limit refuses requests sooner. A higher limit uses more
-    /// memory while no majority answers.
+    /// The maximum number of proposals that may wait for an answer. The same limit applies
+    /// separately to reads. Default 131,072. A lower limit refuses requests sooner. A higher limit
+    /// uses more memory while no majority answers.
     pub waiting_max: usize,
     /// A sync slower than this is logged and counted. Default 100 ms.
     pub slow_sync: Duration,
-    /// Whether a thread that proposes or reads may run the node's event loop itself if there is no
-    /// other request, instead of waking another thread for it. Default `false`. This makes a single
-    /// client faster. But the state machine, and other clients' callbacks and wakers, then run
-    /// within [`propose`](super::Handle::propose) and [`read`](super::Handle::read): the caller
-    /// deadlocks if it holds a lock that this code needs.
+    /// Lets a thread that proposes or reads run the node's event loop itself, instead of waking
+    /// another thread. This happens only if no other request is waiting. Default `false`. This
+    /// makes a single client faster. But the state machine, and other clients' callbacks and
+    /// wakers, then run within [`propose`](super::Handle::propose) and
+    /// [`read`](super::Handle::read): the caller deadlocks if it holds a lock that this code needs.
     pub step_on_caller: bool,
 }
 

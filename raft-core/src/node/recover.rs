@@ -5,10 +5,10 @@
 //! gets another node id and another cluster id, so nodes of the old cluster cannot take part in the
 //! new one. The old directory is never changed.
 //!
-//! A cluster that begins with a backup is made in the same way ([`form_with_state`]).
+//! A cluster is restored from a backup in the same way ([`form_with_state`]).
 //!
-//! Whether the old cluster is really lost, and which of several directories is best, is for the
-//! caller to find out.
+//! The caller must determine whether the old cluster is really lost, and which directory is the
+//! best one to recover from.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -59,15 +59,15 @@ pub struct StoppedLog {
 pub enum RecoverError {
     /// The directory cannot be read; the text says what to do.
     Storage(StorageError),
-    /// This directory contains no node, or one that never belonged to a cluster or has received
-    /// nothing from it.
+    /// The directory has no data to recover: it contains no node, or its node never belonged to a
+    /// cluster, or never received anything from its cluster.
     NoData,
     /// The state machine does not accept the snapshot or a command, or cannot save its state.
     Restore(Malformed),
 }
 
 impl StoppedNode {
-    /// Locks a directory and reads to which node it belongs.
+    /// Locks a directory and reads the identity of its node.
     pub fn open(disk: Arc<dyn Disk>) -> Result<StoppedNode, RecoverError> {
         let meta = Meta::load(&*disk)?.ok_or(RecoverError::NoData)?;
         let cluster = meta.cluster.ok_or(RecoverError::NoData)?;
@@ -122,7 +122,7 @@ impl StoppedNode {
     }
 }
 
-/// Creates a node with this state in an empty directory, durably. The node is the only member of a
+/// Durably creates a node with this state in an empty directory. The node is the only member of a
 /// new cluster, and has the name and the address of the `old` node. The state becomes a snapshot,
 /// at the position of the last entry in the old `log`. The ids of the node and of the cluster are
 /// random.

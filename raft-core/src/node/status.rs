@@ -48,7 +48,8 @@ impl NodeStatus {
         self.core.leader
     }
 
-    /// Whether this member is the node itself, or has answered it as its leader since that time.
+    /// Whether member `id` has answered this leader since `time`. Always true for this node's own
+    /// id.
     pub fn has_answered_since(&self, id: NodeId, time: Time) -> bool {
         let peer = self.core.peers.iter().find(|peer| peer.id == id);
         id == self.core.id || peer.and_then(|peer| peer.contact).is_some_and(|at| time <= at)

@@ -50,8 +50,8 @@ impl<S: StateMachine> NodeShared<S> {
         result
     }
 
-    /// Runs a pass, writes and syncs the log, reports that to the replica in another pass, and so
-    /// on, until there is nothing to write or another thread has the permit. The calling thread
+    /// Runs a pass, writes and syncs the log, and reports the sync to the replica in another pass.
+    /// Repeats until there is nothing to write or another thread has the permit. The calling thread
     /// waits for the disk only if the last sync was fast; otherwise the WAL thread writes, and the
     /// calling thread can receive more messages in the meantime.
     pub(crate) fn step_and_sync(&self, permit: StepPermit) {
@@ -85,9 +85,9 @@ impl<S: StateMachine> NodeShared<S> {
             Some(Err(_)) => {
                 drop(stepper.take());
                 self.abandon(NodeFailure::Panicked { thread: worker::RAFT });
-                LAST
+                LAST_PASS
             }
-            None => LAST,
+            None => LAST_PASS,
         };
         drop(stepper);
         self.inbox.release(permit, result);
@@ -97,7 +97,7 @@ impl<S: StateMachine> NodeShared<S> {
 
 /// The result of a pass on a failed or stopped node. Afterwards only the raft thread gets the
 /// permit, and that thread then exits.
-const LAST: PassResult = PassResult {
+const LAST_PASS: PassResult = PassResult {
     has_writes: false,
     threshold: BatchThreshold::NONE,
     due: Time(0),

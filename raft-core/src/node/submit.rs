@@ -32,7 +32,7 @@ pub(super) const BATCH_COMMANDS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The pause before a batch is tried again, and between two checks of the deadlines.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How many replies are kept while the answer to a batch is awaited.
+/// How many state machine replies are kept in `State::recent` while a batch is in flight.
 const RECENT_MAX: usize = 1 << 16;
 
 /// The answer to a batch: the position of each command, or why the leader refused it.
@@ -60,7 +60,8 @@ struct State<R> {
     recent: Option<BTreeMap<LogPosition, R>>,
     /// The last entry that this node has applied.
     applied: LogPosition,
-    /// Up to this index, entries may have been applied without their replies being seen.
+    /// Replies up to this index may have been missed: a snapshot covered their entries, or they
+    /// were evicted from `recent`.
     skipped: Index,
     /// The number and the size of the commands in all stages.
     count: usize,
@@ -278,9 +279,9 @@ impl<R> State<R> {
         }
     }
 
-    /// Handles the commands that can no longer get a reply at their position. Terms never decrease
-    /// along a log, so after an entry of a later term, no entry of an earlier term can be
-    /// committed.
+    /// Retries or fails the appended commands that can no longer get a reply. This includes all
+    /// commands of terms before that of the last applied entry: terms never decrease along a log,
+    /// so they cannot be committed any more.
     fn settle(&mut self) {
         while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
             let (at, pending) = first.remove_entry();

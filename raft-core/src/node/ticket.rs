@@ -22,7 +22,7 @@ pub(crate) struct Responder<T> {
     /// `None` after the answer.
     slot: Option<Arc<TicketSlot<T>>>,
     /// The answer if this side is dropped without one.
-    abandoned: fn() -> T,
+    fallback: fn() -> T,
 }
 
 struct TicketSlot<T> {
@@ -40,12 +40,12 @@ struct TicketState<T> {
     has_sleeper: bool,
 }
 
-/// Creates a ticket and its responder. If the responder is dropped without answering, `abandoned`
+/// Creates a ticket and its responder. If the responder is dropped without answering, `fallback`
 /// supplies the answer.
-pub(crate) fn ticket<T>(abandoned: fn() -> T) -> (Responder<T>, Ticket<T>) {
+pub(crate) fn ticket<T>(fallback: fn() -> T) -> (Responder<T>, Ticket<T>) {
     let state = TicketState { answer: None, done: false, waker: None, has_sleeper: false };
     let slot = Arc::new(TicketSlot { state: Mutex::new(state), answered: Condvar::new() });
-    (Responder { slot: Some(Arc::clone(&slot)), abandoned }, Ticket { slot })
+    (Responder { slot: Some(Arc::clone(&slot)), fallback }, Ticket { slot })
 }
 
 impl<T> Responder<T> {
@@ -73,7 +73,7 @@ impl<T> Responder<T> {
 impl<T> Drop for Responder<T> {
     fn drop(&mut self) {
         if self.slot.is_some() {
-            let answer = (self.abandoned)();
+            let answer = (self.fallback)();
             self.settle(answer);
         }
     }

@@ -27,8 +27,8 @@ use crate::storage::{FileRemover, NewSegment, Removal, SegmentJob, Storage, Writ
 use crate::types::Time;
 use crate::write::Write;
 
-/// The writes that wait for the log. The core limits them: by the uncommitted bytes on a leader, by
-/// the bytes in flight on a follower.
+/// The writes that wait for the log. The core bounds this queue: a leader limits both its own
+/// uncommitted bytes and the bytes in flight to each follower.
 pub(crate) struct WalQueue {
     state: Mutex<QueueState>,
     arrived: Condvar,

@@ -51,7 +51,8 @@ impl MembershipChanges {
         }
     }
 
-    /// Answers the requests whose outcome is decided now that the entry `applied` was applied.
+    /// Call after applying the entry at `applied`. Answers the requests whose outcome is now
+    /// decided.
     pub(super) fn applied(&mut self, applied: LogPosition) {
         self.answer(|it| match it.at? {
             at if at == applied => Some(Ok(at)),

@@ -1,12 +1,12 @@
-//! One replica (layer 3): the consensus core, the state machine, and the clients that wait for
-//! either. Every decision that needs more than one of them is made here, so that the threads of a
-//! node and the simulator run the same code.
+//! One replica (layer 3): the consensus core, the state machine, and the waiting clients. Every
+//! decision that involves more than one of these parts is made here, so that the threads of a node
+//! and the simulator run the same code.
 //!
 //! The replica adds the following to the core:
 //! - committed entries are applied, and the proposals that wait for them are answered;
 //! - a read is answered once the core has confirmed it *and* its index is applied;
-//! - at its deadline, a proposal that is not in the log yet is refused, and the outcome of one that
-//!   is in the log is unknown;
+//! - when a proposal's deadline passes, it is refused if it is not in the log yet; otherwise its
+//!   outcome is unknown;
 //! - a snapshot from the leader is passed to the state machine piece by piece, and snapshots of our
 //!   own state are requested when due, one at a time;
 //! - proposals are refused while the disk is full, and every waiting client gets an answer when the
@@ -60,10 +60,10 @@ pub struct Replica<S: StateMachine> {
     snapshot_under_way: bool,
     /// No snapshot becomes due before this time.
     snapshot_not_before: Time,
-    /// An operator's request for a snapshot that is being written or has not been started yet.
+    /// An operator's snapshot request, until the snapshot file has been written.
     snapshot_request: Option<AdminRequestId>,
-    /// An operator's request whose snapshot is written, and waits for its mark (the record that
-    /// names it) in the log.
+    /// An operator's snapshot request after the file has been written. It waits until the log
+    /// contains the snapshot's mark (the record that names it).
     snapshot_marking: Option<(AdminRequestId, SnapshotMeta)>,
     /// An operator's request for a leadership transfer. The core handles one at a time.
     transfer: Option<AdminRequestId>,

@@ -18,7 +18,7 @@ use crate::write::{SnapshotMeta, Write};
 /// Something that happened to a replica.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time has passed. Needed at the replica's deadline, harmless before.
+    /// Time has passed. Must be sent at the replica's deadline; sending it earlier is harmless.
     Wake,
     /// A message arrived. No message that the codec accepts makes the replica panic.
     Receive(Message),
@@ -116,8 +116,8 @@ pub struct Work<R> {
     pub restore: Option<PieceRequest>,
     /// The outcomes of proposals. Each proposal appears exactly once.
     pub answers: Vec<(ProposalId, Outcome<R>)>,
-    /// Reads that may be answered from the current state, each with the applied index, and refused
-    /// reads, each with the reason. Each read appears exactly once.
+    /// The results of reads. `Ok` holds the applied index, and means that the read may be answered
+    /// from the current state. `Err` says why the read was refused. Each read appears exactly once.
     pub reads: Vec<(ReadId, Result<Index, ReadRefusal>)>,
     /// A snapshot to write; answer with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. At
     /// most one is requested at a time.

@@ -1,8 +1,8 @@
 //! Access to files: a small trait, and [`FileDisk`], the only code that uses `std::fs`.
 //!
-//! Paths are relative to the data directory, with `/` between folder and file. Contents are durable
-//! only after `sync` has returned, and names only after `sync_dir`. The simulated disk takes this
-//! literally, and loses everything else.
+//! Paths are relative to the data directory, with `/` between folder and file. File contents are
+//! durable only after `sync` has returned, and file names only after `sync_dir`. In a crash, the
+//! simulated disk may lose anything that was not synced in this way.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -101,9 +101,8 @@ pub trait DiskFile: Send {
     /// Writes all of `data` at `offset`, growing the file if need be.
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()>;
     /// Writes `bytes` zeroes at `offset`, growing the file if need be. The zeroes are really
-    /// written (no sparse file), so that a later sync does not have to allocate space. Long ranges
-    /// are written with syncs in between, which also make durable what the caller has written
-    /// before.
+    /// written (no sparse file), so that a later sync does not have to allocate space. A long range
+    /// is synced at intervals, which also makes the caller's earlier writes to this file durable.
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
         let end = offset.saturating_add(bytes);
         let (mut offset, mut unsynced) = (offset, 0);
@@ -168,8 +167,8 @@ impl FileDisk {
         }
     }
 
-    /// Opens the lock file. `None` if there is none and it must not be created: then no process
-    /// uses the directory.
+    /// Opens the lock file. Returns `None` if this disk is read-only and the file does not exist,
+    /// in which case no process is using the directory.
     fn open_lock_file(&self, path: &str) -> io::Result<Option<File>> {
         if !self.read_only {
             let mut options = OpenOptions::new();

@@ -10,8 +10,8 @@ use crate::types::{ClusterId, NodeId};
 
 /// Why a data directory cannot be opened, read or written.
 ///
-/// File names are those of [`Disk::describe`](super::disk::Disk::describe), so that people can find
-/// them.
+/// File names come from [`Disk::describe`](super::disk::Disk::describe), so that an operator can
+/// find the files.
 #[derive(Clone, Debug)]
 pub enum StorageError {
     /// Bytes differ from what was written, and a crash does not explain it.

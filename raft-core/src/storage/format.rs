@@ -142,8 +142,8 @@ impl SegmentChecksum {
         SegmentChecksum { salted }
     }
 
-    /// The checksum of `parts`, which are at `position`: for a batch header its offset in the file
-    /// and 0, for a record the number of its batch and its offset in the batch.
+    /// The checksum of `position` and `parts`. For a batch header, `position` is
+    /// `[offset in the file, 0]`. For a record, it is `[batch number, offset in the batch]`.
     fn crc(&self, position: [u64; 2], parts: &[&[u8]]) -> u32 {
         let mut hasher = self.salted.clone();
         hasher.update(&position[0].to_le_bytes());

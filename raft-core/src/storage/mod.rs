@@ -1,7 +1,7 @@
 //! The write-ahead log and the snapshots of one node (layer 2b).
 //!
 //! [`Storage`] is the entry point. It carries out the core's [`Write`]s: all waiting writes go into
-//! one batch, with one sync. At start it returns the state that earlier writes left
+//! one batch, with one sync. At startup it returns the state that it finds on disk
 //! ([`Recovered`]). It makes no Raft decisions, runs no threads, and never retries a failed write
 //! or sync: after a failure it is unknown what is durable, so all further writes are refused.
 //!
@@ -72,7 +72,7 @@ pub struct Storage {
     wal: Wal,
     snapshots: SnapshotStore,
     state: LogState,
-    /// Files that are no longer needed, until a job to remove them is handed out.
+    /// The job to remove obsolete files; kept here until `removal` hands it out.
     unneeded: Option<Removal>,
     poisoned: bool,
 }
@@ -182,8 +182,8 @@ impl Storage {
     }
 
     /// Reads everything that a node of a cluster has on disk, and makes sure that it is durable, so
-    /// that the node may act upon it. An error leaves the disk unchanged, except when the error is
-    /// a failed write.
+    /// that the node can rely on it. An error leaves the disk unchanged, except when the error is a
+    /// failed write.
     ///
     /// # Panics
     ///
@@ -473,7 +473,7 @@ fn push(state: &mut LogState, records: &mut Vec<Record<Bytes>>, record: LogRecor
     records.push(record.encode());
 }
 
-/// All records that these writes may result in, to measure how much room they need.
+/// All records that these writes could produce. Used to compute how much room the writes need.
 fn possible_records(writes: &[Write]) -> Vec<Record<Bytes>> {
     let mut records = Vec::new();
     for write in writes {

@@ -1,5 +1,5 @@
-//! The meaning of the records in the write-ahead log: each record as a value, and the state that a
-//! sequence of records results in ([`LogState`]). The writer and recovery both maintain such a
+//! The meaning of the records in the write-ahead log: each record as a value, and the state after
+//! replaying a sequence of records ([`LogState`]). The writer and recovery both maintain such a
 //! state, so that they cannot disagree. Never accesses a file.
 
 use bytes::Bytes;
@@ -37,7 +37,7 @@ pub(super) enum LogRecord {
     },
 }
 
-/// The state that the records up to some position result in, without the entries themselves.
+/// The state after replaying the records up to some point. Does not contain the entries themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogState {
     pub hard_state: HardState,
@@ -289,7 +289,7 @@ impl LogPositions {
 
     fn truncate(&mut self, last: LogPosition) -> Result<(), Mismatch> {
         if last.index < self.start.index {
-            // The truncated entries began in segments that were removed: a snapshot covers them.
+            // The truncation point lies in a segment that was removed because a snapshot covers it.
             *self = LogPositions::starting_after(last);
             return Ok(());
         }

@@ -1,9 +1,9 @@
 //! Reads the log at start and classifies every byte: acknowledged, torn by a crash, or damaged.
 //!
-//! *A batch is written only after the sync of the previous one has returned, so the first sector
-//! written after batch n proves that n was synced.* So only the last batch in the log can be torn.
-//! Since every file is all zero at first, a sector that never reached the disk is zero. Anything
-//! else that is wrong is damage, and damage is never trimmed.
+//! *A batch is written only after the sync of the previous one has returned, so any sector written
+//! after batch n proves that batch n was synced.* Therefore only the last batch in the log can be
+//! torn. Since every file is all zero at first, a sector that never reached the disk is zero.
+//! Any other inconsistency is damage. Recovery never truncates the log to get rid of damage.
 //!
 //! [`examine`] only reads. `Wal::open` (`wal.rs`) makes the necessary repairs afterwards.
 
@@ -42,8 +42,8 @@ pub(super) struct ExaminedLog {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentInfo {
     pub header: SegmentHeader,
-    /// The last entry before this segment. The segment's first record, the state record, stores
-    /// this position.
+    /// The position of the last entry before this segment. It is carried over in the segment's
+    /// first record, the state record.
     pub carried: LogPosition,
     /// The highest index of an entry in this segment; 0 when it has none.
     pub highest: Index,
@@ -129,7 +129,8 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
 /// and from which the log continues. Returns `None` if there is no such snapshot but the log is
 /// complete from entry 1 on.
 ///
-/// `verify` checks a snapshot; `folder` is named in the error if the log itself is too short.
+/// `verify` checks a snapshot for damage. `folder` is only for the error message if the log is too
+/// short.
 pub(super) fn choose_snapshot(
     folder: &str,
     state: &LogState,

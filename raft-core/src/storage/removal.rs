@@ -1,6 +1,6 @@
 //! Removes files that recovery no longer needs. A file system needs tens of milliseconds to remove
-//! a large file, so the thread that writes the log does not do this. Files that are left when the
-//! process ends are found again at the next start.
+//! a large file, so the thread that writes the log does not do this. Files that are not yet removed
+//! when the process ends are found again at the next start.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use super::segment::WAL_DIR;
 use super::snapshot::SnapshotStore;
 use crate::types::LogPosition;
 
-/// The job to remove files, for a [`FileRemover`]. Jobs must run in the order in which they were
-/// handed out.
+/// A job that removes files. A [`FileRemover`] runs it. Jobs must run in the order in which they
+/// were handed out.
 pub struct Removal {
     pub(super) disk: Arc<dyn Disk>,
     /// Paths of log files, oldest first.

@@ -16,7 +16,7 @@ use super::snapshot::FileOwner;
 /// The folder of the segments.
 pub const WAL_DIR: &str = "wal";
 
-/// The job to create a segment. It may run on any thread, and may take a long time.
+/// A job that creates a segment. It may run on any thread, and may take a long time.
 pub struct SegmentJob {
     pub(super) disk: Arc<dyn Disk>,
     /// A temporary name that no other file uses.
@@ -27,7 +27,7 @@ pub struct SegmentJob {
     pub(super) pending_guard: Arc<()>,
 }
 
-/// A segment that is ready for use. A segment that a `SegmentJob` created in advance still has a
+/// A segment that is ready for use. If a `SegmentJob` created it in advance, it still has a
 /// temporary name.
 pub struct NewSegment {
     pub(super) file: Box<dyn DiskFile>,
@@ -58,9 +58,8 @@ impl NewSegment {
     }
 }
 
-/// Creates and syncs a segment file that begins with these batches and is filled with zeroes.
-/// `path` is a temporary name; any file with this name is replaced. If this fails, the file is
-/// removed.
+/// Creates and syncs a segment file that contains the header, then `batches`, then zeroes. `path`
+/// is a temporary name; any file with this name is replaced. If this fails, the file is removed.
 pub(super) fn write_segment(
     disk: &dyn Disk,
     path: &str,
@@ -125,7 +124,7 @@ pub(super) fn read_segment(
     Ok((header, bytes))
 }
 
-/// `wal/0000000007.log`: the order of names is that of the sequence numbers.
+/// For example `wal/0000000007.log`. The zero padding makes names sort by sequence number.
 pub(super) fn segment_path(sequence: u64) -> String {
     format!("{WAL_DIR}/{sequence:010}.log")
 }

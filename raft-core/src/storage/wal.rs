@@ -31,7 +31,7 @@ pub(super) struct SegmentFactory {
     pub bytes_first: u64,
     /// The largest size of a segment, unless a single batch needs more.
     pub bytes_max: u64,
-    /// The state of the random stream from which the salts come.
+    /// The state of the random generator for the salts of the segments' checksums.
     pub salts: u64,
 }
 
@@ -44,8 +44,8 @@ pub(super) struct Wal {
     checksum: SegmentChecksum,
     offset: u64,
     last_batch: BatchHeader,
-    /// Whether the last batch is known to be synced, by a later batch or because the log was just
-    /// opened.
+    /// Whether no empty batch is needed to prove the last sync: the last batch contains no data, or
+    /// the log was just opened.
     proven: bool,
     next_segment: Option<NewSegment>,
     /// Alive while a job creates the next segment.
@@ -56,7 +56,7 @@ pub(super) struct Wal {
 }
 
 /// How much memory the buffer keeps between batches.
-const BUFFER_KEPT: usize = 8 << 20;
+const BUFFER_BYTES_KEPT: usize = 8 << 20;
 
 impl SegmentFactory {
     fn header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
@@ -114,8 +114,8 @@ impl Wal {
             let path = format!("{WAL_DIR}/{name}");
             disk.remove(&path).map_err(disk.failed("remove", &path))?;
         }
-        // The second, empty batch proves the first: both are synced before the file gets its final
-        // name.
+        // An empty second batch proves that the first one was synced. They can be written together,
+        // because the file gets its final name only after the sync.
         let length =
             factory.bytes_first.max(segment_length_for(batch_length(records)) + PAGE as u64);
         let header = factory.header(1, length);
@@ -176,7 +176,7 @@ impl Wal {
     }
 
     /// Makes sure that a batch of these records fits into the current segment, if need be by
-    /// switching to the next one. After `NoSpace` everything is as before.
+    /// switching to the next one. If it fails with `NoSpace`, the log is unchanged.
     pub fn make_room(
         &mut self,
         state: &LogState,
@@ -224,7 +224,7 @@ impl Wal {
         if self.offset + 2 * PAGE as u64 <= self.current().length {
             return self.append(&[]).map(drop);
         }
-        // There is only room for the close record, which proves the last batch just as well.
+        // There is only room for the close record. It too proves that the last batch was synced.
         if self.next_segment.is_some() { self.roll(last) } else { Ok(()) }
     }
 
@@ -238,7 +238,8 @@ impl Wal {
         unneeded.map(|info| segment_path(info.header.sequence)).collect()
     }
 
-    /// The job to create the next segment, unless that segment or a job for it exists already.
+    /// Returns a job that creates the next segment, unless that segment or a job for it exists
+    /// already.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
         if self.next_segment.is_some() || self.running_job.upgrade().is_some() {
             return None;
@@ -354,7 +355,7 @@ impl Wal {
         self.offset = end;
         self.last_batch = header;
         self.buffer.clear();
-        self.buffer.shrink_to(BUFFER_KEPT);
+        self.buffer.shrink_to(BUFFER_BYTES_KEPT);
         Ok(sync_took)
     }
 
@@ -373,7 +374,7 @@ fn segment_length_for(batch_length: u64) -> u64 {
 }
 
 /// Encodes the valid batches of the tail (the last used segment) again, for a new file of the same
-/// size: with a new salt, and followed by an empty batch that proves them.
+/// size: with a new salt, and followed by an empty batch as proof of their sync.
 fn encode_again(
     factory: &mut SegmentFactory,
     tail: &TailSegment,

@@ -25,7 +25,7 @@ pub struct InMemoryNetwork {
 #[derive(Default)]
 struct NetworkState {
     nodes: BTreeMap<NodeId, Arc<dyn NetworkNode>>,
-    /// The members, by their addresses.
+    /// The nodes that have called `listen`, by address.
     listeners: BTreeMap<String, Arc<dyn Endpoint>>,
     /// Links that lose every message, from the first node to the second.
     cut: BTreeSet<(NodeId, NodeId)>,

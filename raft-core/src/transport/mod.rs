@@ -6,16 +6,17 @@
 //! For TLS, QUIC or the RPC system that your program has already, implement [`MemberTransport`], and
 //! run [`conformance::check_member_transport`] in a test. A transport carries two things:
 //!
-//! **Messages** of Raft ([`Transport::send`], [`Endpoint::receive`]). Encode them with
+//! Raft **messages** ([`Transport::send`], [`Endpoint::receive`]). Encode them with
 //! [`encode_frame`](crate::codec::encode_frame), and decode them with
-//! [`FrameDecoder`](crate::codec::FrameDecoder), which checks them. [`stream`] has more parts for a
-//! transport over byte streams.
+//! [`FrameDecoder`](crate::codec::FrameDecoder), which checks them. [`stream`] has more building
+//! blocks for a transport over byte streams.
 //!
 //! | a transport must | why |
 //! |---|---|
 //! | return from `send` at once, also if the peer is dead, slow or unknown | the whole node waits meanwhile |
 //! | bound its queues, and drop what does not fit | a slow peer must not use up the memory |
-//! | deliver a message unchanged or not at all, and only within its cluster | Raft believes what it receives |
+//! | deliver a message unchanged or not at all, and only within its cluster | Raft trusts what it
+//! receives |
 //! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | a follower that misses one entry can never continue |
 //! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | a busy leader would be replaced |
 //! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
@@ -60,7 +61,7 @@ use crate::types::{ClusterId, NodeId};
 /// Sends messages to other nodes.
 pub trait Transport: Send + 'static {
     /// Sends each message to the node `message.to`, in this order if possible. It must return at
-    /// once: it queues what it can hold, and drops the rest.
+    /// once: it queues the messages that fit, and drops the rest.
     ///
     /// Pass messages from peers to [`Endpoint::receive`], or, if the node was started with
     /// [`Node::start`](crate::node::Node::start), to
@@ -69,7 +70,7 @@ pub trait Transport: Send + 'static {
     fn send(&mut self, messages: Vec<Message>);
 }
 
-/// A transport with an address, which also carries requests: all that
+/// A transport that has an address and also carries requests. This is what
 /// [`Node::open_member`](crate::node::Node::open_member) needs. Clones share their connections. The
 /// rules are [at the top of this module](self).
 pub trait MemberTransport: Transport + Clone + Sync {

@@ -1,6 +1,6 @@
 //! A stream of messages between two nodes, without the IO: framing, the bounded queue of messages
-//! to send, and the detection of a lost connection. A transport adds a clock, and a connection,
-//! which may be any stream of bytes.
+//! to send, and the detection of a lost connection. The transport supplies the clock and the
+//! connection, which may be any byte stream.
 //!
 //! Two streams connect a node to a peer ([`StreamKind`]), so that urgent messages never wait behind
 //! large ones, or for a disk. The node that opens the streams sends its requests on them; the
@@ -13,9 +13,9 @@
 //! ```
 //!
 //! TCP may take minutes to notice that a peer is gone, and after an interruption it may wait just
-//! as long before it sends again. Streams notice a lost peer sooner, because a peer answers
-//! heartbeats and pre-votes at once, and requests for a read index soon. If no answer comes for
-//! some time, the node closes both streams and opens new ones ([`Outgoing::lost_at`]).
+//! as long before it sends again. Streams notice a lost peer sooner, because a working peer answers
+//! heartbeats, pre-votes and read index requests promptly. If no answer comes for some time, the
+//! node closes both streams and opens new ones ([`Outgoing::lost_at`]).
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -96,7 +96,7 @@ const READ_BYTES: usize = 64 << 10;
 /// The most bytes reserved at once for a large frame. A peer may announce more than it ever sends.
 const RESERVED_BYTES_MAX: usize = 64 << 20;
 
-/// A larger buffer is released once it is empty.
+/// A buffer that has grown beyond this is released once it is empty.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
 impl StreamKind {
@@ -181,7 +181,7 @@ impl Outgoing {
         self.queue.is_empty() && self.encoded.is_empty()
     }
 
-    /// How many bytes wait, approximately.
+    /// About how many bytes are waiting to be written.
     pub fn waiting_bytes(&self) -> u64 {
         self.queue_bytes + self.encoded.len() as u64
     }
@@ -215,7 +215,7 @@ impl Outgoing {
             && let Some((_, sent)) = self.heartbeat.take_if(|(id, _)| *id <= message.id)
         {
             let took = now.since(sent);
-            // A moving average: each new value counts for an eighth.
+            // An exponential moving average: the new value has a weight of 1/8.
             self.round_trip = Some(self.round_trip.map_or(took, |it| it - it / 8 + took / 8));
         }
     }
@@ -243,17 +243,17 @@ impl Outgoing {
         dropped
     }
 
-    fn remove(&mut self, useless: impl Fn(&Message) -> bool) {
-        if self.queue.iter().any(&useless) {
-            self.queue.retain(|message| !useless(message));
+    fn remove(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
+        if self.queue.iter().any(&is_obsolete) {
+            self.queue.retain(|message| !is_obsolete(message));
             self.queue_bytes = self.queue.iter().map(message_size).sum();
         }
     }
 }
 
 impl Incoming {
-    /// The receiving half of a new stream. `link` leads from the other node to this one. Frames
-    /// larger than `frame_bytes_max` are refused.
+    /// The receiving half of a new stream. In `link`, the other node is the sender. Frames larger
+    /// than `frame_bytes_max` are refused.
     pub fn new(
         link: PeerLink,
         kind: StreamKind,

@@ -17,22 +17,22 @@ struct Machine {
     identity: Identity,
     peers: Vec<PeerSpec>,
     bootstrap: Bootstrap,
-    /// The formation that is stored on its disk, if any.
+    /// The cluster id and membership that are stored on its disk, if any.
     formed: Option<Formation>,
 }
 
 /// A hello request (`GET /raft/hello`) or its answer, in transit. `ask` is the request id.
 /// `restarts` is how often the requester had restarted when it sent the request, because a
 /// restarted process gets no answers to earlier requests.
-enum Flight {
+enum InFlight {
     Request { requester: usize, restarts: u32, ask: u64, address: String },
     Answer { requester: usize, restarts: u32, ask: u64, hello: Hello },
 }
 
-impl Flight {
+impl InFlight {
     fn requester(&self) -> usize {
         match self {
-            Flight::Request { requester, .. } | Flight::Answer { requester, .. } => *requester,
+            InFlight::Request { requester, .. } | InFlight::Answer { requester, .. } => *requester,
         }
     }
 }
@@ -41,7 +41,7 @@ struct World {
     now: Time,
     machines: Vec<Machine>,
     restarts: Vec<u32>,
-    flights: Vec<Flight>,
+    flights: Vec<InFlight>,
     next_id: u64,
     /// All clusters that were ever formed.
     clusters: BTreeSet<ClusterId>,
@@ -112,7 +112,7 @@ impl World {
         }
         for ask in machine.bootstrap.wake(self.now) {
             let (restarts, address) = (self.restarts[at], ask.address);
-            self.flights.push(Flight::Request { requester: at, restarts, ask: ask.id, address });
+            self.flights.push(InFlight::Request { requester: at, restarts, ask: ask.id, address });
         }
     }
 
@@ -132,11 +132,11 @@ impl World {
 
     fn deliver(&mut self, flight: usize) {
         match self.flights.swap_remove(flight) {
-            Flight::Request { requester, restarts, ask, address } => {
+            InFlight::Request { requester, restarts, ask, address } => {
                 let hello = self.hello_at(&address);
-                self.flights.push(Flight::Answer { requester, restarts, ask, hello });
+                self.flights.push(InFlight::Answer { requester, restarts, ask, hello });
             }
-            Flight::Answer { requester, restarts, ask, hello } => {
+            InFlight::Answer { requester, restarts, ask, hello } => {
                 if self.restarts[requester] == restarts && self.machines[requester].formed.is_none()
                 {
                     self.machines[requester].bootstrap.handle_answer(self.now, ask, Ok(hello));
@@ -228,9 +228,9 @@ fn three_new_nodes_form_the_cluster_that_their_identities_determine() {
 #[test]
 fn the_cluster_id_of_a_set_is_golden() {
     let set = [identity(1, 1), identity(2, 2), identity(3, 3)];
-    assert_eq!(formation_of(&set).cluster.to_string(), GOLDEN);
+    assert_eq!(formation_of(&set).cluster.to_string(), GOLDEN_ID);
 }
-const GOLDEN: &str = "72e84c514234e149";
+const GOLDEN_ID: &str = "72e84c514234e149";
 
 #[test]
 fn no_cluster_forms_before_all_nodes_have_answered() {
@@ -242,7 +242,7 @@ fn no_cluster_forms_before_all_nodes_have_answered() {
         }
         // The third machine is not running: requests to it are lost.
         world.flights.retain(
-            |flight| !matches!(flight, Flight::Request { address, .. } if address == "host:8003"),
+            |flight| !matches!(flight, InFlight::Request { address, .. } if address == "host:8003"),
         );
         while !world.flights.is_empty() {
             world.deliver(0);
@@ -308,8 +308,8 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), None);
 }
 
-/// Two of three members lost their disks, and name only each other in `--peers`. They do not form a
-/// new cluster, because the surviving member contacts one of them during their initial wait
+/// Two of three members have lost their disks, and list only each other in `--peers`. They do not
+/// form a new cluster, because the surviving member contacts one of them during their initial wait
 /// (`--form-after`).
 #[test]
 fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
@@ -322,7 +322,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
         world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], listen, "0", now);
     }
-    let ask_for = |world: &mut World, tenths: u32| {
+    let run_for = |world: &mut World, tenths: u32| {
         for _ in 0..tenths {
             world.now = world.now + Duration::from_millis(100);
             (0..3).for_each(|at| world.wake(at));
@@ -334,11 +334,11 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     let decides = |world: &World, at: usize| {
         !matches!(world.machines[at].bootstrap.decision(), BootstrapDecision::Wait(_))
     };
-    ask_for(&mut world, 15);
+    run_for(&mut world, 15);
     assert!(!decides(&world, 1) && !decides(&world, 2), "both are in their initial wait");
     let now = world.now;
     world.machines[1].bootstrap.called_by(now, spec("host:8001"));
-    ask_for(&mut world, 50);
+    run_for(&mut world, 50);
     assert!(!decides(&world, 1) && !decides(&world, 2), "there is a cluster");
     assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
     (1..3).for_each(|at| world.persist(at));
@@ -349,7 +349,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
         world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], listen, "0", now);
     }
-    ask_for(&mut world, 50);
+    run_for(&mut world, 50);
     assert!(decides(&world, 1) && decides(&world, 2));
 }
 
@@ -371,7 +371,7 @@ fn damaged_members_never_form_a_second_cluster() {
             world.now = world.now + Duration::from_millis(200);
             (1..3).for_each(|at| world.wake(at));
             world.flights.retain(|flight| {
-                !matches!(flight, Flight::Request { address, .. } if address == unreachable)
+                !matches!(flight, InFlight::Request { address, .. } if address == unreachable)
             });
             while !world.flights.is_empty() {
                 world.deliver(0);

@@ -1,7 +1,7 @@
 //! Properties of the codec: messages are decoded unchanged however the stream is split, changed
 //! bytes are detected, invalid messages are refused with a reason, and nothing panics.
 //!
-//! The "head" of a frame is the bincode-encoded message. The raw payloads follow the head.
+//! The "head" of a frame is the bincode-encoded message. The raw payloads follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,8 +4,8 @@
 //! end, the members must elect a leader and reach the same state.
 //!
 //! A schedule is a list of commands in the script language of `support/script.rs`. If a schedule
-//! fails, the test removes the lines that are not needed for the failure and prints the rest. The
-//! environment variables `FROM` and `SEEDS` set the first seed and the number of seeds:
+//! fails, the test removes the lines that are not needed for the failure and prints the remaining
+//! ones. The environment variables `FROM` and `SEEDS` set the first seed and the number of seeds:
 //! `FROM=7 SEEDS=1` runs only seed 7.
 
 use std::panic::{self, AssertUnwindSafe};
@@ -22,7 +22,7 @@ const SEEDS: u64 = 400;
 const STEPS: usize = 720;
 
 /// If there are more messages in transit than this, the oldest are lost.
-const WIRE_MAX: usize = 120;
+const IN_TRANSIT_MAX: usize = 120;
 
 /// The maximum number of replays to shorten a failing schedule.
 const REPLAYS_MAX: u32 = 1_500;
@@ -243,7 +243,7 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
     let ids: Vec<u64> = cluster.ids().iter().map(|id| id.0).collect();
     let node = *rng.pick(&ids);
     let other = *rng.pick(&ids);
-    if WIRE_MAX < cluster.wire.len() {
+    if IN_TRANSIT_MAX < cluster.wire.len() {
         return "drop nth=1".to_string();
     }
     match rng.below(100) {

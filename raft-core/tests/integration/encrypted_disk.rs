@@ -235,9 +235,9 @@ fn nothing_can_be_read_without_the_secret() {
     assert_eq!(disk.list("").unwrap(), [LOCK, META, "one", "two"]);
 }
 
-/// Starts a node three times. The first start is killed at every possible disk operation. The
-/// second may see file names that are not durable yet, and loses power at every possible operation.
-/// The third start must succeed.
+/// Starts a node three times. The first start is killed. The second may see file names that are not
+/// durable yet, and ends in a power failure. The third must succeed. The test tries every disk
+/// operation as the point of each crash.
 #[test]
 fn crashes_while_the_directory_is_created_are_survived() {
     let start = |disk: &SimulatedDisk| DataDir::open(open(disk)?, Some("node1"), 7).map(|_| ());

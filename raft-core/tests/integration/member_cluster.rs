@@ -82,7 +82,7 @@ fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
     let old_leader = &machines[2].node;
     network.isolate(old_leader.id());
     submitted.extend((300..600).map(submit));
-    // The next leader replaces what the old one has appended since.
+    // The next leader overwrites what the old one has appended since it was isolated.
     assert!(machines[0].node.submit_bytes("new leader").wait().is_ok());
     network.heal();
     let results: Vec<_> = submitted.into_iter().map(|(command, it)| (command, it.wait())).collect();
@@ -120,8 +120,8 @@ fn a_submission_tells_its_position_and_whether_it_may_still_be_applied() {
     assert_eq!(alone.read(|_| ()).wait(), Err(ReadRefusal::Deadline));
 }
 
-/// The first node rejoins after losing its disk. Its options name no other node, so only the hello
-/// requests from the other members keep it from forming a new, empty cluster.
+/// The first node rejoins after losing its disk. Its options list no other node, so it would form a
+/// new, empty cluster if the other members did not send it hello requests.
 #[test]
 fn one_node_grows_to_three_and_the_first_heals_after_losing_its_disk() {
     let network = InMemoryNetwork::new();
@@ -245,9 +245,9 @@ impl MemberTransport for HangingTransport {
     }
 }
 
-/// Regression: each round of hello requests to silent members used to wait for its slowest request.
-/// A node that had lost its disk could start between two rounds, hear from nobody, and form a
-/// second cluster.
+/// Regression: members send hello requests to silent peers in rounds, and each round used to wait
+/// for its slowest request. A node that had lost its disk could start between two rounds, hear from
+/// nobody, and form a second cluster.
 #[test]
 fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
     let (network, options) = (InMemoryNetwork::new(), fast(MemberOptions::form(THREE)));

@@ -135,9 +135,9 @@ fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
     assert!(20 < images, "there were only {images} images");
 }
 
-/// The process is killed at each operation, and the next process reads META, possibly from the page
-/// cache. After that, a power failure must not lose the META that it has read, because the node may
-/// have voted with this identity.
+/// Kills the process at each operation in turn. The next process reads META, possibly from the page
+/// cache. From then on this META must survive a power failure, because the node may have voted with
+/// this identity.
 #[test]
 fn a_meta_that_was_read_survives_the_next_crash() {
     let form = |disk: &SimulatedDisk| -> Result<(), StorageError> {
@@ -269,7 +269,7 @@ fn a_name_that_is_empty_or_too_long_is_refused() {
     assert_eq!(open(&disk, Some(&longest)).unwrap().meta().name, longest);
 }
 
-/// An empty lock file counts too: the file is empty until its holder has written its process id.
+/// A lock file is empty until its holder has written its process id. The lock must work even then.
 #[test]
 fn an_empty_lock_file_still_locks_the_directory() {
     let dir = tempfile::tempdir().unwrap();

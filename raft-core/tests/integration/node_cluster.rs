@@ -184,7 +184,7 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
     let early = lost.wait_timeout(Duration::ZERO);
     cluster.network.heal();
     let outcome = early.unwrap_or_else(|| lost.wait());
-    // `Refused` needs a very slow machine, where the leader steps down before the proposal.
+    // `Refused` occurs only on a very slow machine, if the leader steps down before the proposal.
     let not_applied = matches!(outcome, Outcome::NotApplied | Outcome::Refused(_));
     assert!(not_applied, "{outcome:?}");
     assert_eq!(read(cluster.node(leader)), "a b");

@@ -18,7 +18,8 @@ use raft_core::node::random_bits;
 
 use crate::node_support::TIMEOUT;
 
-/// If this is set, the test program is a process of the example, with these arguments.
+/// If this environment variable is set, the test binary acts as one process of the example
+/// `three_processes`. The value contains its arguments, one per line.
 const ARGUMENTS: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
@@ -63,7 +64,7 @@ fn the_queue_hands_out_each_job_once() {
     queue::main().unwrap();
 }
 
-/// A process of the example. Dropping it kills it.
+/// A process of the example `three_processes`. Dropping it kills it.
 struct Process {
     child: Child,
     lines: Receiver<String>,
@@ -82,7 +83,7 @@ impl Process {
         Process { child, lines }
     }
 
-    /// Waits until the node is a member, and returns its id. The test harness prints lines too.
+    /// Waits until the node is a member, and returns its id. Skips the test harness's output.
     fn ready(&self) -> String {
         let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
         lines.find_map(|line| Some(line.split_once("ready: ")?.1.to_owned())).expect("it starts")
@@ -100,14 +101,16 @@ impl Drop for Process {
     }
 }
 
-/// Addresses below the ports that the system hands out, so that they stay free during a restart.
+/// Three free addresses. Their ports are below the ephemeral range, so they stay free during a
+/// restart.
 fn free_addresses() -> Vec<String> {
     let first = 20_001 + random_bits() % 12_000;
     let addresses = (first..first + 100).map(|port| format!("127.0.0.1:{port}"));
     addresses.filter(|it| TcpListener::bind(it).is_ok()).take(3).collect()
 }
 
-/// Each process in turn is killed and loses its directory, and at the end all are killed at once.
+/// Clients add words to the replicated state. Each process in turn is killed and loses its
+/// directory, and at the end all are killed at once. No acknowledged word may be lost.
 #[test]
 fn three_processes_lose_no_word() {
     if let Ok(arguments) = std::env::var(ARGUMENTS) {

@@ -26,8 +26,9 @@ use raft_core::types::{LogPosition, NodeId};
 const CLIENTS: usize = 6;
 const PROPOSALS_PER_CLIENT: usize = 200;
 
-/// Three nodes that receive messages as in the daemon: appends on a separate thread of the
-/// receiver, which may wait for the disk, and all other messages on the thread of the sender.
+/// Three nodes that receive appends and other messages on separate threads, as in the daemon. Each
+/// node has an *append thread*, which may wait for the disk. All other messages are delivered on
+/// the sender's thread.
 struct TwoStreams {
     nodes: Vec<Node<Ledger>>,
     disks: Vec<SimulatedDisk>,
@@ -147,8 +148,8 @@ fn only_the_append_thread_waits_for_the_disk() {
     wait_until(node, |status| status.core.durable == status.core.last.index);
 }
 
-/// If the last sync was slow, the append thread does not wait for the next sync. The thread keeps
-/// receiving appends, which join the next batch, so the leader does not consider them lost.
+/// If the last sync was slow, the append thread does not wait for the next sync. It keeps receiving
+/// appends, so that the leader does not consider them lost. They are written with the next batch.
 ///
 /// On a busy machine another, quick sync can happen in between, and then the disk counts as fast
 /// again. So the test allows several attempts.
@@ -234,11 +235,11 @@ fn propose_and_read_on_every_node(nodes: &[Handle<Ledger>]) {
 }
 
 /// A state machine that panics when it applies a command, if `panics` is set.
-struct Fragile {
+struct MayPanic {
     panics: bool,
 }
 
-impl StateMachine for Fragile {
+impl StateMachine for MayPanic {
     type Reply = ();
 
     fn apply(&mut self, _at: LogPosition, _command: &Bytes) {
@@ -257,9 +258,9 @@ impl StateMachine for Fragile {
 #[test]
 fn a_panic_while_stepping_a_node_ends_only_that_node() {
     let network = InMemoryNetwork::new();
-    let running: Vec<Node<Fragile>> = (1..=3)
+    let running: Vec<Node<MayPanic>> = (1..=3)
         .map(|id| {
-            let (disk, state) = (SimulatedDisk::default(), Fragile { panics: id == 3 });
+            let (disk, state) = (SimulatedDisk::default(), MayPanic { panics: id == 3 });
             let node = start_with(&disk, id, 3, options(), network.transport(), state);
             network.connect(NodeId(id), node.handle());
             node
@@ -304,8 +305,8 @@ impl<T: Transport> Transport for RecordingTransport<T> {
     }
 }
 
-/// Proposes and reads on this thread. Returns whether this thread stepped a node itself, first for
-/// the proposals and then for the reads.
+/// Proposes and reads on this thread. Returns whether this thread stepped a node, as the pair
+/// (while proposing, while reading).
 fn client_steps_node(step_on_caller: bool) -> (bool, bool) {
     let (network, senders) = (InMemoryNetwork::new(), Arc::default());
     let running: Vec<Node<Ledger>> = (1..=3)

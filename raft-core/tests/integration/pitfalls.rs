@@ -157,8 +157,8 @@ fn pitfall_6_restart_keeps_an_uncommitted_membership() {
     assert_eq!(story.voters(1), [1, 2, 3, 4, 5]);
 }
 
-/// pitfall 12: a node votes even if it is not in its own newest membership, because the candidate
-/// may have a newer one.
+/// pitfall 12: a node votes even if the newest membership in its log does not include it, because
+/// the candidate may have a newer membership.
 #[test]
 fn pitfall_12_a_node_outside_its_own_membership_votes() {
     let mut story = Story::of("voters 2 3\nnode 1 log=1 term=1");
@@ -166,7 +166,8 @@ fn pitfall_12_a_node_outside_its_own_membership_votes() {
     assert!(output.contains("n1@2 -> n2 vote granted"), "{output}");
 }
 
-/// pitfall 13: a new leader needs the majority of a membership that was never committed.
+/// pitfall 13: a candidate needs a majority of its newest membership, even if that membership is
+/// not committed.
 #[test]
 fn pitfall_13_election_counts_by_an_uncommitted_membership() {
     let mut story = Story::of(
@@ -192,8 +193,8 @@ fn pitfall_14_a_node_outside_the_snapshots_membership_takes_it() {
 /// Tells the safety checker that the entries of term 1 up to `last` are committed. The checker
 /// cannot see that itself, because the leader's messages are forged.
 fn assume_committed(story: &mut Story, last: u64) {
-    let places: Vec<LogPosition> = (1..=last).map(|index| at(index, 1)).collect();
-    story.cluster.safety.assume_committed(&places);
+    let positions: Vec<LogPosition> = (1..=last).map(|index| at(index, 1)).collect();
+    story.cluster.safety.assume_committed(&positions);
 }
 
 /// The snapshot of an empty state that ends at this position.
@@ -307,7 +308,7 @@ fn pitfall_22_a_higher_term_seen_is_not_a_vote_given() {
     assert!(output.contains("n1@3 -> n3 vote granted"), "{output}");
 }
 
-/// pitfall 23: five nodes with only some links between them keep their leader and its term.
+/// pitfall 23: five nodes that are only partially connected keep the same leader and term.
 #[test]
 fn pitfall_23_partial_connectivity_keeps_the_leader() {
     let links = "cut 1 2\ncut 1 3\ncut 1 5\ncut 2 3\ncut 2 5\ncut 4 5";
@@ -337,8 +338,8 @@ fn pitfall_25_figure_8() {
     assert_eq!(story.log(3)[1], (2, 3));
 }
 
-/// pitfall 26: heartbeats, probes (empty appends), old appends and new terms remove no acknowledged
-/// entries.
+/// pitfall 26: acknowledged entries are never removed by a heartbeat, a probe (an empty append), an
+/// old append or a new term.
 #[test]
 fn pitfall_26_nothing_but_a_conflict_cuts_the_log() {
     let mut story = follower("log=1,2,2 term=2");
@@ -357,8 +358,8 @@ fn pitfall_26_nothing_but_a_conflict_cuts_the_log() {
     assert_eq!(story.log(1), before, "a leader that steps down must keep its entries");
 }
 
-/// pitfall 27: a follower acknowledges only the entries that the append showed to match the
-/// leader's log, not its whole log.
+/// pitfall 27: a follower acknowledges only up to the last entry of the append. Later entries in
+/// its log may differ from the leader's.
 #[test]
 fn pitfall_27_acknowledges_only_what_was_covered() {
     let mut story = follower("log=1,1,1,1,1 term=1");
@@ -385,8 +386,8 @@ fn pitfall_28_late_answers_do_not_move_progress_back() {
         story.forge(2, 1, 2, Body::AppendReply { result });
     }
     assert_eq!(next(&story), Index(6));
-    // While the leader probes for the point where a follower's log matches, it ignores all refusals
-    // except that of its latest probe.
+    // While the leader probes for the point where a follower's log matches, it reacts only to the
+    // refusal of its latest probe.
     let mut probing =
         Story::of("node 1 log=1,1,1,1,1,1\nnode 2 log=1\nnode 3 log=1\nhold append\nlead 1");
     let result = AppendResult::Conflict { prev: Index(3), hint: at(1, 1) };
@@ -443,8 +444,8 @@ fn pitfall_33_an_old_sync_does_not_make_new_entries_durable() {
     assert!(output.contains("n1@3 -> n3 ack 3"), "{output}");
 }
 
-/// pitfall 33, with a snapshot in between: the sync of a write before the installation does not
-/// make entries after it durable.
+/// pitfall 33, with a snapshot in between: syncing a write from before the snapshot was installed
+/// does not make the entries after the snapshot durable.
 #[test]
 fn pitfall_33_an_old_sync_does_not_make_entries_above_a_snapshot_durable() {
     let mut story = follower("term=1");
@@ -553,7 +554,7 @@ fn pitfall_39_an_old_snapshot_keeps_the_newer_suffix() {
 }
 
 /// pitfall 40: if the log conflicts with the last entry of a received snapshot, installing the
-/// snapshot removes the whole log, and no second snapshot is needed.
+/// snapshot removes the whole log. So the leader need not send a second snapshot.
 #[test]
 fn pitfall_40_a_divergent_tail_does_not_survive_a_snapshot() {
     let mut story = Story::of(
@@ -626,8 +627,8 @@ fn pitfall_45_an_idle_leader_compacted_to_its_end_feeds_a_follower() {
     assert_eq!(story.applied(3), ["a", "b"]);
 }
 
-/// pitfall 45: a snapshot that becomes due while another is being written is taken later, and never
-/// twice at the same position.
+/// pitfall 45: a snapshot that becomes due while another is being written is taken later. No
+/// snapshot is taken twice at the same position.
 #[test]
 fn pitfall_45_a_snapshot_that_is_being_built_hides_no_later_one() {
     let mut story = Story::of(
@@ -739,8 +740,8 @@ fn pitfall_57_a_transfer_times_out() {
     assert!(transfers.into_values().eq([Err(TransferFailure::TimedOut)]));
 }
 
-/// pitfall 58: the disk of a follower is blocked, but its heartbeats continue. When the disk works
-/// again, so does replication.
+/// pitfall 58: the disk of a follower is blocked, but the follower still answers heartbeats. When
+/// the disk works again, replication resumes.
 #[test]
 fn pitfall_58_a_stalled_disk_does_not_block_the_pipeline() {
     let mut story = Story::of("config inflight_bytes_max=150\ncluster 3\nlead 1\nhold-sync 2");

@@ -46,7 +46,7 @@ impl StateMachine for Words {
     }
 }
 
-/// The disk of a node that has taken these steps and is stopped.
+/// The disk of a node that ran these storage steps and then stopped.
 fn stopped(steps: &[Step]) -> SimulatedDisk {
     let disk = formed();
     meta().store(&disk).unwrap();
@@ -175,8 +175,8 @@ fn a_crash_leaves_no_directory_that_looks_complete() {
     assert!(0 < complete, "META may be durable before its sync has returned");
 }
 
-/// Restoring a backup into a new cluster fails while META is written, and leaves a snapshot of that
-/// cluster behind. The snapshot must not prevent the node from joining another cluster.
+/// An attempt to form a new cluster from a backup fails while META is written, and leaves a
+/// snapshot behind. That snapshot must not prevent the node from joining another cluster.
 #[test]
 fn a_directory_can_join_after_an_unfinished_restore() {
     let disk = SimulatedDisk::default();

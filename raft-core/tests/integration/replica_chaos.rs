@@ -1,7 +1,7 @@
 //! Random runs of a small cluster with crashes, cut links, blocked disks, snapshots and transfers.
 //! At the end, all answers to clients must be true: a command reported as applied is in the state
-//! exactly once, a command refused or reported as not applied is missing, and each read saw all
-//! commands that were acknowledged before it.
+//! exactly once, a command refused or reported as not applied is not in the state, and each read
+//! saw all commands that were acknowledged before it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +27,8 @@ struct Run {
     size: u64,
     /// The command of each proposal, by request number.
     commands: BTreeMap<u64, String>,
-    /// For each read: how many commands it must see, which is the position (from 1) of the latest
-    /// command that was acknowledged before the read began.
+    /// How many commands each read must see at least: all up to the latest one that was
+    /// acknowledged before the read began.
     reads: BTreeMap<u64, usize>,
 }
 

@@ -249,9 +249,9 @@ fn a_snapshot_request_is_answered_even_if_another_snapshot_follows_soon() {
     assert!(cluster.snapshots_taken[&request].is_ok());
 }
 
-/// A request for a change that is already in effect succeeds, even if the current membership is in
-/// a snapshot that is still being restored. Regression: the answer used to be `NotApplied` as soon
-/// as the first entry of the new term was applied.
+/// A request for a membership change that is already in effect succeeds, even if the current
+/// membership is in a snapshot that is still being restored. Regression: the answer used to be
+/// `NotApplied` as soon as the first entry of the new term was applied.
 #[test]
 fn a_repeated_change_of_the_membership_is_confirmed_while_a_snapshot_is_restored() {
     let mut cluster = ready_cluster(1);

@@ -225,7 +225,7 @@ fn bits_can_be_flipped_and_files_cut_without_a_process() {
     assert_eq!(sim.durable_image().contents("a").unwrap().len(), 514);
 }
 
-/// The "fuse" is the limit set by `stop_after_ops`.
+/// The "fuse" in the name is the limit on operations that `stop_after_ops` sets.
 #[test]
 fn a_fuse_allows_a_number_of_changes_and_then_stops_the_disk() {
     let sim = SimulatedDisk::new(1);

@@ -162,8 +162,8 @@ fn writing_a_piece_that_is_too_large_panics() {
     let _ = writer.write_piece(&vec![0; PIECE_BYTES_MAX + 1]);
 }
 
-/// pitfall 44: after a crash at any operation, every file with its final name is complete, the new
-/// snapshot exists if writing it succeeded, and the older snapshot is unchanged.
+/// pitfall 44: after a crash at any operation, every file that has its final name is complete. The
+/// older snapshot is unchanged, and the new one exists if writing it succeeded.
 #[test]
 fn pitfall_44_a_crash_while_writing_leaves_all_or_nothing() {
     let old = SimulatedDisk::default();
@@ -326,7 +326,7 @@ fn chunks_may_be_repeated_but_not_skipped() {
     let early = to.finish_receive(&second);
     assert!(matches!(early, Err(ReceiveError::Refused(_))), "{early:?}");
 
-    // A chunk of another snapshot discards the incomplete one, and must start at offset 0.
+    // The transfer of another snapshot must start at offset 0. It discards the incomplete one.
     let gap = to.receive_chunk(&second, 60, b"x").unwrap_err();
     assert!(matches!(gap, ReceiveError::Gap { expected: 0, found: 60 }));
     to.receive_chunk(&second, 0, &chunk(&second, 0, second.body_bytes)).unwrap();
@@ -343,8 +343,8 @@ fn chunks_may_be_repeated_but_not_skipped() {
     assert_eq!(positions(&to), [at(9, 3)]);
 }
 
-/// If the disk is full (which only the sync may report), the incomplete file is deleted, because
-/// the operating system may have dropped some of its bytes.
+/// If the disk is full, the incomplete file is deleted. The error may appear only at the sync, and
+/// then the operating system may have dropped some of the file's bytes.
 #[test]
 fn after_a_full_disk_a_snapshot_is_received_from_the_start() {
     let from = snapshots(&SimulatedDisk::default(), OTHER);

@@ -83,7 +83,7 @@ fn the_conformance_test_finds_transports_that_would_apply_a_command_twice() {
     );
 }
 
-/// Node 2 of cluster 7. It passes on the ids of messages, and echoes requests.
+/// Node 2 of cluster 7. It reports the id of each received message on `ids`, and echoes requests.
 struct Echo {
     peer: String,
     ids: Sender<u64>,
@@ -171,7 +171,8 @@ fn tcp_replaces_a_silent_connection() {
     let (mut silent, _) = peer.accept().unwrap();
     silent.write_all(&greeting()).unwrap();
     silent.set_read_timeout(Some(TIMEOUT)).unwrap();
-    // Pings arrive until the sender gives up. 4 KiB of them would take minutes.
+    // Pings arrive until the sender closes the connection. If it did not, this read would end only
+    // after 4 KiB of pings, which take well over a minute.
     assert!(silent.take(4096).read_to_end(&mut Vec::new()).unwrap() < 4096);
     sender.send(vec![message(2)]);
     peer.accept().unwrap();

@@ -101,9 +101,9 @@ fn a_state_that_could_not_be_loaded_does_not_start() {
 /// A state whose snapshot cannot be decoded once a command has been applied, because serde then
 /// skips the first field.
 #[derive(Default, Serialize, Deserialize)]
-struct Forgetful(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
+struct Unloadable(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
 
-impl TypedState for Forgetful {
+impl TypedState for Unloadable {
     type Command = ();
     type Reply = ();
 
@@ -115,10 +115,10 @@ impl TypedState for Forgetful {
 #[test]
 fn a_snapshot_that_could_not_be_loaded_does_not_replace_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path(), Typed::<Forgetful>::default()).unwrap();
+    let node = Node::open(dir.path(), Typed::<Unloadable>::default()).unwrap();
     node.submit(()).wait().unwrap();
     assert!(node.snapshot_now().wait().is_err());
     assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
-    let node = Node::open(dir.path(), Typed::<Forgetful>::default()).unwrap();
+    let node = Node::open(dir.path(), Typed::<Unloadable>::default()).unwrap();
     assert_eq!(node.read(|state| state.0).wait(), Ok(true));
 }

@@ -55,8 +55,8 @@ pub fn every_crash_point_of_plain_writes() {
     assert!(50 < images, "only {images} images");
 }
 
-/// Crashes while a restart rewrites the last segment. A restart does so unless the log ends with an
-/// empty batch, which proves that the batch before it was synced.
+/// Crashes while a restart rewrites the last segment. The rewrite is skipped only if the log ends
+/// with an empty batch, which proves that the batch before it was synced.
 #[test]
 pub fn every_crash_point_of_a_rewritten_segment() {
     crash_everywhere(&[
@@ -208,8 +208,8 @@ pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
     assert_eq!(after, seen);
 }
 
-/// pitfall 51: after the sync of an empty batch failed, the entries that a restarted process writes
-/// after that batch survive a power loss.
+/// pitfall 51: the sync of an empty batch fails, and the process restarts. The entries that it then
+/// writes after that batch must survive a power loss.
 #[test]
 pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
     let disk = formed();
@@ -353,7 +353,8 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
     }
 }
 
-/// A new segment that is ready too late does not replace the one in use.
+/// If a segment job finishes after the log has created that segment itself, the job's file is
+/// discarded.
 #[test]
 fn a_late_segment_is_discarded() {
     let disk = formed();
@@ -405,7 +406,7 @@ fn a_damaged_snapshot_is_not_installed() {
     assert_eq!(meta().cluster, Some(CLUSTER));
 }
 
-/// A node finishes its own snapshot after it has installed a newer one of the leader. The older
+/// A node finishes its own snapshot after it has installed a newer one from the leader. The older
 /// snapshot must not be recorded in the log, because the entries after it are gone.
 #[test]
 fn an_outdated_snapshot_is_not_marked() {

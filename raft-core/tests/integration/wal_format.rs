@@ -165,7 +165,8 @@ fn zero_sectors_are_counted() {
         payload: vec![0; 4 * SECTOR],
     };
     let (_, _, header) = file(&[zeroes]);
-    // The payload begins in the first sector and ends in the fifth, which has nothing else.
+    // The payload begins in the first sector and ends in the fifth. So all sectors but the first
+    // contain only zeroes.
     assert_eq!(header.zero_sectors, 4);
     assert_eq!(header.length as usize, BATCH_HEAD + 32 + 4 * SECTOR);
 }

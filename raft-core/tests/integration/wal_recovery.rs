@@ -111,8 +111,8 @@ pub fn pitfall_49_an_invalid_batch_with_another_behind_it_is_damage() {
     assert_eq!(assert_damage(&disk, FIRST), offset);
 }
 
-/// Recovery reports damage if a segment seems to end early, cleanly or with a torn write, although
-/// the next segment is in use.
+/// A segment seems to end early, either cleanly or with a torn write, but the next segment is in
+/// use. Recovery must report damage.
 #[test]
 pub fn an_end_before_a_segment_in_use_is_damage() {
     let whole = several_segments().0;
@@ -152,8 +152,8 @@ pub fn pitfall_48_a_torn_last_batch_is_trimmed() {
     }
 }
 
-/// Sectors of a payload that are zero are not considered missing, but a missing sector next to them
-/// is still detected.
+/// A payload may contain all-zero sectors. Recovery does not mistake them for missing sectors, but
+/// still detects a sector that really is missing.
 #[test]
 pub fn pitfall_48_zero_sectors_of_a_payload_are_not_missing() {
     let mut zeroes = entries(1, 1, 2, 2, 4000);

@@ -19,7 +19,8 @@ use twox_hash::XxHash64;
 use self::task::Task;
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, Plan};
 
-/// Numbers the operations of all clients in the order in which they began, from 0 without gaps.
+/// Identifies a client operation. The operations of all clients are numbered 0, 1, 2 ... in the
+/// order in which they began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u32);
 
@@ -78,7 +79,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn digest_reply(reply: &<Self::State as StateMachine>::Reply) -> u64;
     /// A digest of the whole state; equal states have equal digests.
     fn digest(state: &Self::State) -> u64;
-    /// Checks a rule that every state has to keep, for example that no money is lost.
+    /// Checks an invariant of the state, for example that no money is lost.
     ///
     /// # Errors
     ///
@@ -112,12 +113,14 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn has_more(_answer: &Self::Answer) -> bool {
         false
     }
-    /// The URLs of the cluster that owns the key, if this answer says that another cluster does.
+    /// If this answer redirects the client to the cluster that owns the key, the URLs of that
+    /// cluster.
     fn redirect(_answer: &Self::Answer) -> &[String] {
         &[]
     }
     /// The request that tells a cluster which keys it owns, for plans with several clusters.
-    /// Clients begin after all clusters have answered. `None` if clusters do not share the keys.
+    /// Clients begin after all clusters have answered. `None` if the application does not divide
+    /// its keys among clusters.
     fn assign_keys(_plan: &Plan, _cluster: Cluster) -> Option<Self::Request> {
         None
     }
@@ -134,7 +137,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn operator_task(_plan: &Plan, _change: MapChange) -> Option<Box<dyn Task<Self>>> {
         None
     }
-    /// If this state shows a move at this step: the cluster that has this role in the move.
+    /// The cluster that has `role` in a move at `step`; `None` if `state` shows no such move.
     fn cluster_in_move(_state: &Self::State, _step: MoveStep, _role: MoveRole) -> Option<Cluster> {
         None
     }
@@ -174,7 +177,7 @@ pub struct NodeView {
     pub me: NodeId,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
-    /// The term in which this node leads, if it does and has committed an entry of that term.
+    /// The current term, if this node is the leader and has committed an entry of that term.
     pub leader_term: Option<Term>,
     /// When the leader was last heard from.
     pub contact: Option<Time>,
@@ -188,8 +191,9 @@ pub struct NodeView {
 /// `kv_service::call` has types with the same meaning for its own requests. The types here are
 /// generic, because any state machine can be simulated.
 pub trait Call<A: App> {
-    /// A call for this request. `hops` counts how often other nodes have forwarded it. If the
-    /// client `follows_redirects`, it gets the address of the cluster that owns its key.
+    /// A call for this request. `hops` counts how often other nodes have forwarded it. If
+    /// `follows_redirects` is set and another cluster owns the key, the client gets that cluster's
+    /// address.
     fn new(request: A::Request, deadline: Time, hops: u8, follows_redirects: bool) -> Self;
     /// The request.
     fn request(&self) -> &A::Request;
@@ -209,7 +213,7 @@ pub trait Call<A: App> {
     fn read(&self, now: Time, state: &A::State) -> Option<A::Answer>;
 }
 
-/// The result of the last step of a call.
+/// The result of the previous step of a call.
 pub enum CallInput<A: App> {
     /// The call begins.
     Begin,

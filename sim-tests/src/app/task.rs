@@ -1,6 +1,6 @@
-//! Tasks: work that a leader or an operator does without the request of a client, such as moving
-//! keys between clusters. Like a [`Call`](super::Call), a task does no IO: it returns a step, and
-//! gets the result of that step.
+//! Tasks: work that a leader or an operator does without a client request, such as moving keys
+//! between clusters. Like a [`Call`](super::Call), a task does no IO: it returns a step, and gets
+//! the result of that step.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::plan::Cluster;
 
 /// A task. The task of a leader is dropped when that node no longer leads in the same term.
 pub trait Task<A: App> {
-    /// Takes the result of the last step and returns the next one.
+    /// Takes the result of the previous step and returns the next step.
     fn step(&mut self, now: Time, input: TaskInput<A>) -> TaskStep<A>;
 }
 
@@ -22,8 +22,8 @@ pub trait Task<A: App> {
 pub enum TaskStep<A: App> {
     /// Propose this command on this node, and wait until it is applied. Only for a leader.
     Propose(Bytes),
-    /// Send a request to any node of this cluster. The network may deliver the request of a leader
-    /// twice, even much later.
+    /// Send a request to any node of this cluster. If the task is a leader's, the network may
+    /// deliver the request a second time, even much later.
     Ask(Cluster, A::Request),
     /// Wait for this long.
     Wait(Duration),

@@ -23,13 +23,13 @@ struct Args {
     /// How many seeds to run at most for each mutant.
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
-    /// Begins no new seeds of a mutant after this many seconds.
+    /// The time limit for each mutant, in seconds. No new seed is started after it.
     #[arg(long, default_value_t = 900)]
     seconds: u64,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Skips the seeds whose plans have only one cluster. They still count.
+    /// Runs only the seeds that have several clusters. Skipped seeds are still counted.
     #[arg(long)]
     several_clusters: bool,
 }

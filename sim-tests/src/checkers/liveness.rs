@@ -27,7 +27,7 @@ pub struct Bounds {
     pub serves: Duration,
     /// Until all open requests have ended and all nodes hold the same log.
     pub settles: Duration,
-    /// How long the leader then has to stay.
+    /// How long the leader must then remain the leader.
     pub stable: Duration,
 }
 
@@ -52,7 +52,7 @@ struct Settled {
 /// The state of a cluster at some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterStatus {
-    /// Whether all of the quorum follow one leader.
+    /// Whether all nodes of the quorum follow one leader.
     pub has_leader: bool,
     /// Whether no request is open.
     pub idle: bool,

@@ -274,9 +274,9 @@ fn transaction(
     }
 }
 
-/// A request about one of a few leases, or a write of a key that expires. No other requests use
-/// these keys, because the checker in `black_box.rs` does not know that keys can expire. The hash
-/// tag `{t}` puts all these keys in the same slot. Keys from 64 on have the tag `{u}` instead.
+/// A request for one of a few leases, or a write of a key that expires. No other requests use these
+/// keys, because the checker in `black_box.rs` does not know that keys can expire. The hash tag
+/// `{t}` puts all these keys in the same slot. Keys from 64 on have the tag `{u}` instead.
 fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     let tag = if op.key < 64 { "{t}" } else { "{u}" };
     let key = Bytes::from(format!("{tag}{}", op.key % 8));
@@ -318,8 +318,8 @@ fn last_revision(last: &KvResult) -> Option<u64> {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
         Answer::Put { revision, .. } => Some(*revision),
         Answer::ConditionFailed { current, .. } => *current,
-        // A transaction of this workload writes its key, or else only reads, starting with that
-        // key.
+        // In this workload, a transaction either writes its key, or only reads and reads its key
+        // first.
         Answer::Transaction(result) => {
             let is_put = |it: &OperationResult| matches!(it, OperationResult::Put { .. });
             match result.operations.first()? {
@@ -337,7 +337,8 @@ pub struct KvCall(call::Call);
 
 impl Call<Kv> for KvCall {
     fn new(request: Request, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
-        // The client has only the first map, so it is redirected whenever the node knows better.
+        // The client knows only the first shard map (epoch 1), so a node with a newer map can
+        // redirect it.
         let client_epoch = follows_redirects.then_some(1);
         let call = call::Call::new(request, deadline, hops, Limits::default());
         KvCall(call.with_client_epoch(client_epoch))

@@ -4,8 +4,8 @@
 //! Operations on different keys do not depend on each other, so each group of connected keys is
 //! searched separately (linearizability is compositional: Herlihy & Wing 1990). The search covers
 //! answered linearizable reads of a key, answered writes, and writes with an unknown outcome.
-//! Failed reads and refused writes do not matter. Leases, lists, transactions with lists, and reads
-//! that may be stale are left to checker A (`white_box.rs`), which replays the log.
+//! Failed reads and refused writes do not matter. The rest is left to checker A (`white_box.rs`),
+//! which replays the log: leases, lists, transactions with lists, and reads that may be stale.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,13 +66,14 @@ pub fn check(
     Ok(stats)
 }
 
-/// The inputs of all searches of [`check`], for a comparison with another search.
+/// The inputs of all searches of [`check`], so that tests can pass them to another search
+/// algorithm.
 pub fn search_inputs(history: &History) -> Result<Vec<SearchInput>, Inconsistency> {
     groups(history).iter().map(|group| group.search_input(&BTreeMap::new())).collect()
 }
 
-/// Keys that are connected because an operation uses several of them, and all operations on these
-/// keys in the order in which they began.
+/// A set of connected keys, and all operations on them in the order in which they began. Two keys
+/// are connected if one operation uses both.
 struct Group<'a> {
     /// The index by which the model refers to each key.
     keys: BTreeMap<Bytes, usize>,
@@ -91,7 +92,7 @@ struct Member<'a> {
 enum Action {
     /// Reads a key.
     Get(Bytes),
-    /// Writes or reads keys as a transaction does.
+    /// A transaction, or a put or delete expressed as a transaction.
     Write { compares: Vec<(Bytes, Test)>, then: Vec<Change>, otherwise: Vec<Change> },
 }
 
@@ -393,7 +394,7 @@ fn results(
     are_complete.then(|| changes.iter().zip(results).map(result).collect())?
 }
 
-/// The values of a group that reads returned.
+/// The values that the reads of one group returned.
 #[derive(Default)]
 struct ReadValues {
     seen: BTreeMap<(Bytes, Bytes), ReadValue>,
@@ -468,8 +469,8 @@ impl ReadValues {
         }
     }
 
-    /// The read that proves that a write without an answer took effect, if there is one. Such a
-    /// read returned a value that only this write wrote, and ended after the write began.
+    /// For an unanswered write: a read that proves that the write took effect, if there is one.
+    /// Such a read returned a value that only this write wrote, and ended after the write began.
     fn proof_of(&self, member: &Member<'_>) -> Option<ReadValue> {
         let Action::Write { then, otherwise, .. } = &member.action else { return None };
         if otherwise.iter().any(|change| matches!(change, Change::Put { .. })) {

@@ -25,7 +25,8 @@ pub struct History {
     answered: AnsweredState,
     /// For each cluster: the index of its last command in `log`.
     last_logged: [Index; CLUSTERS_MAX as usize],
-    /// If there are several clusters: the one that has carried out the write with each retry key.
+    /// By retry key: the cluster that carried out the write. Only used if there are several
+    /// clusters.
     carried_out_in: BTreeMap<Bytes, Cluster>,
 }
 
@@ -105,7 +106,7 @@ pub struct LoggedCommand {
     pub command: Bytes,
     /// When the first node applied it.
     pub applied: Timestamp,
-    /// The steps of moves between clusters that it has caused.
+    /// The steps of slot moves that this command caused.
     pub moves: Vec<MoveEvent>,
 }
 
@@ -167,7 +168,7 @@ impl History {
         true
     }
 
-    /// Records the steps of moves that the last command has caused.
+    /// Records the steps of slot moves that the last command caused.
     pub fn note_moves(&mut self, moves: Vec<MoveEvent>) {
         self.log.last_mut().expect("a command has caused them").moves = moves;
     }
@@ -222,7 +223,7 @@ impl Operation {
         self.request.is_write() && is_unknown
     }
 
-    /// Whether the operation has to be linearizable: all but the reads that allow stale data.
+    /// Whether the operation has to be linearizable. Only reads that allow stale data do not.
     pub fn is_linearizable(&self) -> bool {
         match &self.request {
             Request::Get { level, .. } | Request::List { level, .. } => {
@@ -240,7 +241,7 @@ impl Operation {
 }
 
 impl Ending {
-    /// The ending for this result of the service. `at` is ignored for a failure.
+    /// Converts a result of the service to an `Ending`. `at` is ignored for a failure.
     pub fn of(result: Result<Answer, Failure>, at: LogIndex) -> Ending {
         match result {
             Ok(answer) => Ending::Answered { answer, at },

@@ -11,9 +11,9 @@
 //!
 //! - A call without an end is never tried if it changes nothing.
 //! - Of several equal calls without an end, only the first is tried: they are interchangeable.
-//! - An order is abandoned if an order tried earlier reached the same state with the same ended
-//!   calls and a subset of the calls without an end. That order had at least as many ways to
-//!   continue.
+//! - An order is abandoned if an earlier order reached the same state with the same ended calls,
+//!   and used only a subset of this order's calls without an end. The earlier order had at least as
+//!   many ways to continue.
 //! - An order is abandoned as soon as a pending call can no longer get its recorded answer
 //!   ([`Model::is_too_late`]).
 //! - If an ended read can come next and leaves the model's state unchanged, no other call is tried
@@ -37,9 +37,9 @@ pub trait Model {
     /// The state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// Adds to `next` every state that the operation with its answer may lead to from this state.
-    /// Adds none if that answer is impossible in this state. An operation without an answer leads
-    /// to the states that any answer would.
+    /// Adds to `next` every state that can result if the operation runs in `state` and gives its
+    /// recorded answer. Adds none if that answer is impossible. For an operation without an answer,
+    /// adds the states for all possible answers.
     fn step(&self, state: &Self::State, op: &Self::Op, next: &mut Vec<Self::State>);
 
     /// Whether the operation changes nothing in any state. Its answer may still exclude some
@@ -73,7 +73,7 @@ pub struct SearchResult {
     pub verdict: Verdict,
     /// The valid order, or the longest partial one.
     pub order: Vec<usize>,
-    /// The ended calls whose times allow them to come next after the partial `order`.
+    /// The ended calls that could follow the partial `order`, judging only by their times.
     pub stuck: Vec<usize>,
     /// How many steps of the model the search took.
     pub steps: u64,
@@ -99,8 +99,8 @@ struct Search<'a, M: Model> {
     waiting: Waiting,
     /// The calls without an end, from [`groups_of_equals`].
     groups: Vec<Vec<usize>>,
-    /// The hints of the calls of each group, sorted: any of these calls can take the place of
-    /// another.
+    /// For each group: the hints of its calls, sorted. The calls of a group are interchangeable, so
+    /// a hint need not stay with its call.
     group_hints: Vec<Vec<u64>>,
     /// How many calls of each group are in the order.
     used: Vec<u32>,
@@ -108,12 +108,12 @@ struct Search<'a, M: Model> {
     positions: Vec<Position<M::State>>,
     /// A hash of the set of ended calls in the order.
     set_hash: u128,
-    /// The visited pairs of ended calls and state, with the values of `used` at each visit.
+    /// The visited pairs of (`set_hash`, state), with the values of `used` at each visit.
     visited: BTreeMap<(u128, M::State), Vec<Vec<u32>>>,
     steps: u64,
     /// The longest order that could not be continued.
     longest: Vec<usize>,
-    /// The ended calls whose times allow them to come next after `longest`.
+    /// The ended calls that could follow `longest`, judging only by their times.
     stuck: Vec<usize>,
 }
 
@@ -291,9 +291,9 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// The start and end events of the ended calls that are not in the order yet, by time. This is a
-/// doubly linked list, so a call can be removed and put back in constant time. Calls are put back
-/// in reverse order.
+/// The ended calls that are not in the order yet, as a list of start and end events sorted by time.
+/// This is a doubly linked list, so a call can be removed and put back in constant time. Calls are
+/// put back in reverse order.
 struct Waiting {
     /// Sorted by time. The first element is a sentinel that closes the ring.
     events: Vec<Event>,

@@ -13,7 +13,7 @@
 //!
 //! The module `watches` runs a few watches during the run, and checks against the log that they
 //! return every change once and in order (rule I24). If there are several clusters, `tasks` moves
-//! slots between them, and [`moves`] checks each step of that during the run (rule I18).
+//! slots between them, and [`moves`] checks each step of these moves during the run (rule I18).
 //!
 //! A and B share no code except the history, so that a mistake in one of them is noticed. B tries
 //! the order that A found first. That makes its search short, but B accepts only an order that

@@ -22,7 +22,7 @@ use crate::plan::{Cluster, MapChange, MoveSettings, Plan};
 /// The pause between two rounds in which a leader asks the other clusters for their reports.
 const GOSSIP_PAUSE: Duration = Duration::from_millis(300);
 
-/// How often an operator tries a change, and the pause between the attempts.
+/// How many times an operator tries a change, and the pause between the attempts.
 const ATTEMPTS_MAX: u8 = 30;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(300);
 
@@ -79,7 +79,8 @@ impl Task<Kv> for Importing {
     }
 }
 
-/// Asks the other members for their reports, and proposes the map that follows from them.
+/// Asks the other members for their reports, and proposes a new shard map if the reports call for
+/// one.
 struct Gossip {
     store: SharedStore,
     /// The members that this round has not asked yet; `None` after the round.
@@ -131,7 +132,8 @@ enum Stage {
     Waiting,
     /// The map of the coordinator.
     Fetching,
-    /// The report of the cluster that this map, which follows the given epoch, removes.
+    /// The report of the cluster that is being removed. The fields are the new map and the epoch of
+    /// the map that it replaces.
     Removing(ShardMap, Epoch),
     /// The coordinator's answer to the new map.
     Setting,
@@ -156,7 +158,8 @@ impl Task<Kv> for Operator {
                 map.filter(|_| self.coordinator == asked).map_or(again, |map| self.change(map))
             }
             // The map alone does not show that a cluster is empty: it may have received slots that
-            // are not published yet. With this map, it begins no more imports.
+            // are not published yet. So check its report too. Once the cluster has the map of
+            // `epoch`, it begins no more imports.
             Stage::Removing(map, epoch) => {
                 let is_empty = |it: &Report| {
                     (it.epoch, it.slots_serving, it.keys) == (epoch, 0, 0) && it.import.is_none()

@@ -1,8 +1,8 @@
 //! Checks rule I16: no read returns a value that nobody wrote.
 //!
-//! Each value in the answer to a read, list or transaction must have been written to that key by a
-//! put that began before the read ended and was not refused. This also holds for reads that may be
-//! stale. The order of operations is not checked here.
+//! Each value in the answer to a read, list or transaction must come from a put to that key. The
+//! put must have begun before the read ended, and must not have been refused. This also holds for
+//! reads that may be stale. The order of operations is not checked here.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,8 @@
 //! with those of a reference store. If a node has already compacted the changes that a watch needs
 //! next, the watch continues with the oldest remaining change.
 //!
-//! A watch of one slot follows it from cluster to cluster, and has to return its changes in all of
-//! them. A watch of several slots returns the changes in the first cluster.
+//! A watch of a single slot follows the slot from cluster to cluster, and has to return the changes
+//! made in each cluster. A watch of several slots returns the changes in the first cluster.
 
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
@@ -27,15 +27,15 @@ const READS_PER_MACHINE: u32 = 50;
 /// The watches of a run. They begin in the first cluster.
 #[derive(Default)]
 pub(super) struct Watches {
-    watches: Vec<Followed>,
+    watches: Vec<OpenWatch>,
 }
 
 /// A watch and what it has returned.
-struct Followed {
+struct OpenWatch {
     watch: Watch,
     machine: Machine,
     reads: u32,
-    /// Whether the watch has returned events before it last went to another cluster.
+    /// Whether the watch has returned events and then moved to another cluster.
     has_moved: bool,
     /// The returned events. A new part begins whenever the watch has to skip compacted changes.
     parts: Vec<Part>,
@@ -61,7 +61,7 @@ impl Watches {
             let begin = EventId::default();
             self.watches = ranges
                 .into_iter()
-                .map(|range| Followed {
+                .map(|range| OpenWatch {
                     watch: Watch::from(range, begin),
                     machine,
                     reads: 0,
@@ -70,27 +70,27 @@ impl Watches {
                 })
                 .collect();
         }
-        for followed in self.watches.iter_mut().filter(|followed| followed.machine == machine) {
-            followed.read(view);
+        for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
+            open.read(view);
         }
     }
 
     /// Moves the watches on this machine to the next machine, because the process ended or is
     /// paused.
     pub fn machine_failed(&mut self, machine: Machine, plan: &Plan) {
-        for followed in self.watches.iter_mut().filter(|followed| followed.machine == machine) {
-            followed.reconnect(plan);
+        for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
+            open.reconnect(plan);
         }
     }
 
     /// Whether a watch has returned events, and then followed its keys to another cluster.
     pub fn has_followed_key(&self) -> bool {
-        self.watches.iter().any(|followed| followed.has_moved)
+        self.watches.iter().any(|open| open.has_moved)
     }
 
     /// Compares all events with the correct ones. `changes` has the events of each cluster.
     pub fn check(&self, changes: &[Vec<Event>]) -> Result<(), Inconsistency> {
-        for Followed { watch, parts, .. } in &self.watches {
+        for OpenWatch { watch, parts, .. } in &self.watches {
             let clusters =
                 if routing_key(watch.range()).is_some() { changes } else { &changes[..1] };
             let mut expected: Vec<&Event> = clusters.iter().flatten().collect();
@@ -116,7 +116,7 @@ impl Watches {
     }
 }
 
-impl Followed {
+impl OpenWatch {
     fn read(&mut self, view: &dyn View<Kv>) {
         let Some(replica) = view.replica(self.machine) else { return };
         if replica.is_restoring() {
@@ -213,7 +213,7 @@ mod tests {
         watches.store_changed(Machine(1), &view);
         assert!(watches.watches.is_empty());
         watches.store_changed(Machine(0), &view);
-        assert!(watches.watches.iter().all(|followed| followed.machine == Machine(0)));
+        assert!(watches.watches.iter().all(|open| open.machine == Machine(0)));
         assert_eq!(watches.watches.len(), 5);
     }
 }

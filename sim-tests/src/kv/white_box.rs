@@ -1,8 +1,8 @@
 //! The white-box checker ("checker A") checks that every answer follows from the log. It knows
 //! which commands the cluster has applied, and the index at which each operation took effect.
 //!
-//! It goes through the logs once, applies every command to a reference store of its own for that
-//! cluster, and checks three things for each operation:
+//! It goes through the logs once and applies every command to a reference store, one for each
+//! cluster. It checks three things for each operation:
 //!
 //! 1. Order: its index and revision are not older than those of any answer given before it began
 //!    (for reads this is rule I12).
@@ -15,7 +15,7 @@
 //!
 //! It also checks rule I15: no lease expires before its TTL has passed.
 //!
-//! That all nodes hold the same log is checked elsewhere, in `checkers::invariants`.
+//! `checkers::invariants` checks that all nodes hold the same log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -151,9 +151,10 @@ fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsi
     Err(inconsistency(what, read))
 }
 
-/// Checks that a linearizable read has not missed `next`, the entry after the state that it read,
-/// if that entry was applied before the read began. So a cluster that has released a slot answers
-/// no read of it that begins later, when another cluster may have changed the slot.
+/// Checks that a linearizable read did not miss `next`, the first entry after the state that it
+/// read. The read must see `next` if `next` was applied before the read began. In particular, a
+/// cluster must not answer a read that begins after it released the slot, because another cluster
+/// may have changed the slot since.
 fn check_read_is_current(read: &Operation, next: &LoggedCommand) -> Result<(), Inconsistency> {
     if !read.is_linearizable() || read.begin.order < next.applied.order {
         return Ok(());
@@ -322,8 +323,8 @@ impl<'a> EntryOrigins<'a> {
         Ok(origin)
     }
 
-    /// Finds the operation behind an entry whose index no answer names: a write with this content
-    /// that has a retry key or an unknown outcome.
+    /// Finds the origin of an entry whose index appears in no answer. The origin is a write with
+    /// this content that has a retry key or an unknown outcome.
     fn unanswered(&mut self, content: &WriteContent) -> Option<&'a Operation> {
         match self.repeatable.get(content) {
             Some(operation) => Some(operation),
@@ -377,7 +378,7 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
     })
 }
 
-/// The content of a command in the log that a client has asked for.
+/// The content of a logged command that comes from a client.
 fn content_of_entry(command: &LogCommand) -> WriteContent {
     match command {
         LogCommand::Transaction(command, _) => content_of_transaction(command),

@@ -80,7 +80,8 @@ struct RecordedState {
     role: &'static str,
     term: u64,
     cursors: [u64; 5],
-    /// The term of the last entry, which changes alone when that entry is replaced.
+    /// The term of the last entry. If that entry is replaced, the term changes although the cursors
+    /// may not.
     last_term: u64,
 }
 
@@ -302,7 +303,7 @@ fn loss_text(why: Loss) -> &'static str {
     }
 }
 
-/// The first machine that the text of a violation names. The last hex digit of a node id such as
+/// The first machine mentioned in the text of a violation. The last hex digit of a node id such as
 /// `n2` is the number of its machine, even after a disk wipe has given the node a new id.
 fn machine_in(what: &str) -> Option<u64> {
     let mut words = what.split(|c: char| !c.is_alphanumeric());

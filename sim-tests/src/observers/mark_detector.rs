@@ -22,7 +22,7 @@ use crate::rules::CheckResult;
 pub struct MarkDetector {
     marks: Marks,
     machines: BTreeMap<Machine, MachineState>,
-    /// The first candidate of each term of a cluster.
+    /// By cluster and term: the first machine that became a candidate.
     candidates: BTreeMap<(Cluster, Term), Machine>,
     elections: Elections,
     /// By operation id: the election counts when the operation began, and whether it is a write.
@@ -46,11 +46,11 @@ struct MachineState {
     issued: Index,
     /// The last index that the disk has synced.
     durable: Index,
-    /// Its disk has synced entries, but the replica does not know it yet.
+    /// Whether the disk has synced entries and the replica has not been told yet.
     has_unreported_sync: bool,
     /// The write that holds its newest vote, until the disk has synced that write.
     unsynced_vote: Option<WriteId>,
-    /// It is receiving a snapshot.
+    /// Whether the node is receiving a snapshot.
     is_receiving: bool,
     /// The last snapshot chunk that this node received: the position of the snapshot, and the
     /// offset at which the chunk ended.

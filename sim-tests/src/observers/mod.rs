@@ -48,7 +48,7 @@ pub trait View<A: App> {
     /// The node id stored on this machine's disk; 0 before the node first starts.
     fn node(&self, machine: Machine) -> NodeId;
 
-    /// The replica on this machine; `None` while no process runs, or the node has not formed or
+    /// The replica on this machine; `None` if no process runs, or if the node has not formed or
     /// joined a cluster yet.
     fn replica(&self, machine: Machine) -> Option<&Replica<ObservedState<A>>>;
 

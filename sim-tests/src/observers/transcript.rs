@@ -33,9 +33,9 @@ struct LibraryLog {
     prints: bool,
 }
 
-/// Installs a logger that formats every log message of the libraries. If `prints` is set, the
-/// logger also prints the messages between the lines of the transcript. Only the first call in a
-/// process has an effect.
+/// Installs a logger that formats every log message of the libraries, even if it is not printed. If
+/// `prints` is set, the logger also prints the messages between the lines of the transcript. Only
+/// the first call in a process has an effect.
 pub fn install_library_log(prints: bool) {
     let log = Box::leak(Box::new(LibraryLog { prints }));
     if log::set_logger(log).is_ok() {

@@ -61,7 +61,7 @@ pub enum Fault {
         target: Target,
         #[serde(with = "duration")]
         down: Duration,
-        /// How many disk operations of the current storage calls are still carried out.
+        /// How many more disk operations the current storage calls complete before the crash.
         after_disk_ops: u8,
         loss: CrashLoss,
     },
@@ -243,8 +243,7 @@ pub enum Moment {
     Receiving,
     /// It sends a snapshot to a follower, and has sent the first chunk.
     Sending,
-    /// It is the leader, and the entry that begins or ends a change of the voters is not committed
-    /// yet.
+    /// It is the leader, and has an uncommitted entry that begins or ends a change of the voters.
     ChangingVoters,
 }
 
@@ -258,7 +257,7 @@ pub enum TriggeredFault {
         /// How long until the process is started again.
         #[serde(with = "duration")]
         down: Duration,
-        /// How many disk operations are still carried out.
+        /// How many more disk operations complete before the crash.
         after_disk_ops: u8,
         /// What happens to data that was not synced.
         loss: CrashLoss,
@@ -332,7 +331,8 @@ pub enum Links {
     Split(MachineSet),
     /// All links except those between neighbours on a ring.
     NotRing,
-    /// The links between two halves of the machines, except those of this machine.
+    /// The links between two halves of the machines, except those to and from this machine, which
+    /// still connects the halves.
     Bridge(Machine),
 }
 
@@ -438,7 +438,7 @@ impl Fault {
 }
 
 impl LinkQuality {
-    /// A local network on a good day: 0.1 to 0.5 ms, and nothing is lost.
+    /// A healthy local network: 0.1 to 0.5 ms, and nothing is lost.
     pub const GOOD: LinkQuality = LinkQuality {
         loss_ppm: 0,
         duplicate_ppm: 0,

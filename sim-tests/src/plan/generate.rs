@@ -20,8 +20,8 @@ use crate::rng::Rng;
 /// One plan in this many has several clusters.
 const SEVERAL_CLUSTERS_ONE_IN: u64 = 10;
 
-/// The largest number of machines in a generated plan, unless it has four clusters.
-const MACHINES: u8 = 9;
+/// The largest number of machines in a generated plan. Only plans with four clusters may have more.
+const USUAL_MACHINES_MAX: u8 = 9;
 
 /// A disk that needs at least this long for a sync is slow.
 pub(super) const SLOW_SYNC: Duration = Duration::from_millis(200);
@@ -51,7 +51,7 @@ pub fn generate(seed: u64) -> Plan {
     let mut several = stream("clusters");
     if several.below(SEVERAL_CLUSTERS_ONE_IN) == 0 {
         plan.clusters = several.range(2..u64::from(CLUSTERS_MAX) + 1) as u8;
-        let size = (MACHINES / plan.clusters).max(3);
+        let size = (USUAL_MACHINES_MAX / plan.clusters).max(3);
         plan.voters = voters.min(size);
         plan.learners = learners.min(size - plan.voters);
         // With more machines and with moves, a second takes several times as long to simulate.
@@ -60,7 +60,7 @@ pub fn generate(seed: u64) -> Plan {
     let mut members = stream("members");
     if plan.clusters == 1 {
         let spares = members.log_uniform(0, 7) as u8;
-        plan.spares = spares.min(MACHINES - plan.voters - plan.learners);
+        plan.spares = spares.min(USUAL_MACHINES_MAX - plan.voters - plan.learners);
     }
     let mut drifts = stream("drift");
     let drift = |_| if classes.clock { drifts.range(0..200_001) as i32 - 100_000 } else { 0 };
@@ -131,7 +131,7 @@ fn faults<'a>(plan: &'a Plan, classes: &Classes, damageable: MachineSet) -> Vec<
         };
         (0..count).map(&mut one).collect::<Vec<_>>()
     };
-    // Move faults that trigger during cluster formation to the start, or they would miss it.
+    // A fault that waits for cluster formation has to begin early, or it would miss that moment.
     let mut triggered = make("ambushes", classes.process, FaultMaker::triggered, 20);
     for fault in triggered.iter_mut().filter(|_| plan.start == Start::Forming) {
         if let Fault::Triggered { moment: Moment::Forming, .. } = fault.what {
@@ -252,7 +252,7 @@ fn settings(rng: &mut Rng, varied: bool) -> Settings {
     }
 }
 
-/// In a quarter of the plans, half of the nodes have other limits.
+/// In a quarter of the plans, half of the nodes have different size limits than the rest.
 fn other_limits(rng: &mut Rng, plan: &Plan) -> Option<Limits> {
     let limits = Limits {
         append_bytes_max: rng.log_uniform(64, 1 << 20),

@@ -1,5 +1,6 @@
-//! Adds moves of slots to a generated plan with several clusters: changes of the shard map during
-//! the whole fault phase, faults that aim at moves, and requests that are hard to move.
+//! Adds slot moves to a generated plan with several clusters. It adds shard map changes throughout
+//! the fault phase and faults that target moves. It also changes some requests so that their data
+//! is harder to move.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub(super) fn add_moves(plan: &mut Plan) {
 }
 
 fn settings(rng: &mut Rng, plan: &Plan) -> MoveSettings {
-    // Each step takes a sync. On slow disks, hardly any move of many small steps would end.
+    // Each step needs a sync. On slow disks, a move with many small steps would rarely finish.
     let is_slow = SLOW_SYNC <= plan.disk.sync_min;
     MoveSettings {
         slot_bits: rng.range(4..7) as u8,
@@ -34,12 +35,14 @@ fn settings(rng: &mut Rng, plan: &Plan) -> MoveSettings {
 
 fn shape_requests(rng: &mut Rng, plan: &mut Plan) {
     let limits = plan.machines().map(|machine| plan.settings_of(machine).entry_bytes_max);
-    // A kept answer may contain eight values, and has to fit into an entry of any other cluster.
+    // An answer that is saved for retries may contain eight values. When it moves, it has to fit
+    // into a log entry of the destination cluster.
     let size_end = u32::try_from(limits.min().unwrap_or(u64::MAX) / 16).unwrap_or(u32::MAX);
     let has_two_lease_slots = rng.coin();
     for Timed { what: op, .. } in &mut plan.ops {
         op.size %= size_end;
-        // Without these two bits of its size, a write of the key-value service has a retry key.
+        // Give the write a retry key: the key-value client adds one if these two bits of the size
+        // are 0.
         if rng.below(3) == 0 {
             op.size &= !0b11000;
         }
@@ -50,7 +53,8 @@ fn shape_requests(rng: &mut Rng, plan: &mut Plan) {
     }
 }
 
-/// A change every few seconds, which often comes while the moves of the last one still run.
+/// Changes the shard map every few seconds, often while the moves from the previous change are
+/// still running.
 fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let clusters: Vec<Cluster> = plan.clusters().collect();
     let every = rng.log_span(Duration::from_secs(2), Duration::from_secs(12));
@@ -119,7 +123,7 @@ fn move_faults(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     (0..count).map(one).collect()
 }
 
-/// A leader crashes at a step of a move and is `down` for some time, or is paused for as long.
+/// At a step of a move, a leader crashes or is paused. In both cases it is unavailable for `down`.
 fn during_move(rng: &mut Rng, down: Duration) -> Fault {
     use MoveRole::*;
     use MoveStep::*;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::MACHINES_MAX;
 use crate::rng::Rng;
 
-/// Types for things that are numbered: from 0 in the code, and from 1 in their names in text.
+/// Defines number types that count from 0 in the code, but from 1 when written as text.
 macro_rules! numbered_names {
     ($($(#[doc = $doc:literal])+ $name:ident($prefix:literal),)*) => {$(
         $(#[doc = $doc])+

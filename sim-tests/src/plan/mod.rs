@@ -38,7 +38,7 @@ pub const MACHINES_MAX: u8 = 12;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Plan {
-    /// The root of all random streams of the run: delays, jitter, which sectors a crash loses.
+    /// The seed of all random streams of the run: delays, jitter, which sectors a crash loses.
     /// Generated plans have the seed they were made from.
     pub seed: u64,
     /// How many clusters there are, 1 to [`CLUSTERS_MAX`]. All have the same size. If there are
@@ -127,9 +127,9 @@ pub struct Settings {
     pub snapshot_bytes: u64,
     /// Take a snapshot when the log has grown by this many entries since the last one.
     pub snapshot_entries: u64,
-    /// Log bytes kept before a snapshot for slow followers.
+    /// Bytes of log that are kept for slow followers although a snapshot covers them.
     pub retained_bytes_min: u64,
-    /// Bytes of log that a leader keeps below a snapshot for followers that are catching up.
+    /// The most bytes of such covered log that a leader keeps for followers that are catching up.
     pub retained_bytes_max: u64,
     /// Bytes of a snapshot in one message.
     pub chunk_bytes: u64,
@@ -282,8 +282,7 @@ impl Plan {
         self.voters + self.learners + self.spares
     }
 
-    /// Why the plan cannot run: a line names a machine or cluster that is missing. `None` if it can
-    /// run.
+    /// Returns an error message if a line names a machine or cluster that does not exist.
     pub fn validation_error(&self) -> Option<String> {
         let machines = (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
         let clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());

@@ -4,17 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 
-/// How the keys of a plan with several clusters are divided, and in which parts they move.
+/// For a plan with several clusters: the number of slots, and the batch sizes of moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MoveSettings {
-    /// There are 2 to the power of this many slots.
+    /// The number of slots is 2^`slot_bits`.
     pub slot_bits: u8,
     /// Whether the last cluster begins outside the shard map, without any slots.
     pub has_outsider: bool,
     /// How many slots move together.
     pub slots_per_move: u16,
-    /// About how many bytes of a move are sent together.
+    /// The approximate size of one piece of data in a move, in bytes.
     pub piece_bytes: u32,
 }
 
@@ -28,7 +28,7 @@ pub enum MapChange {
     Drain(Cluster),
     /// Removes the cluster as soon as it is empty. The operator waits some seconds for that.
     Remove(Cluster),
-    /// Sets the weight of the cluster, which ends its draining.
+    /// Sets the weight of the cluster. A cluster that is being drained stops draining.
     Weight(Cluster, u32),
     /// Cancels all planned moves.
     Cancel,
@@ -40,7 +40,8 @@ pub enum MapChange {
     Limit(u64),
 }
 
-/// A step of a move, named after what the leader of one of its two clusters has applied last.
+/// A step of a move. It is reached when the leader of the source or destination has applied the
+/// corresponding entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveStep {

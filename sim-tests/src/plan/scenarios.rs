@@ -87,8 +87,8 @@ impl Scenarios<'_> {
             _ => rng.span(timeout, timeout * 4),
         };
         if rng.below(3) == 0 {
-            // When the cut ends, the old leader may still have several writes to sync, whose
-            // entries the new leader truncates.
+            // When the cut ends, the old leader may still have several unsynced writes. The new
+            // leader then truncates their entries.
             let (target, by) = (Target::Leader, rng.span(timeout / 4, lasts));
             lines.fault(at, Fault::SlowDisk { target, by, lasts });
         }
@@ -306,8 +306,8 @@ impl Scenarios<'_> {
         }
     }
 
-    /// Requests of many clients to all machines for a while. `writes` is the percentage of writes.
-    /// Each request has a random timeout up to `timeout_max`.
+    /// Adds a burst of requests from many clients to all machines. `writes` is the percentage of
+    /// writes. Each request has a random timeout up to `timeout_max`.
     fn burst(
         &self,
         rng: &mut Rng,
@@ -393,7 +393,8 @@ mod tests {
     type Make = fn(&Scenarios<'_>, &mut Rng, Duration, &mut PlanLines);
 
     /// Makes a scenario for each of many plans with three voters or more. The second machine may be
-    /// damaged. Checks that the lines are valid in a plan, and use only clients of scenarios.
+    /// damaged. Checks that the lines are valid in a plan, and use only the clients reserved for
+    /// scenarios.
     fn draw(damages: bool, make: Make) -> Vec<Drawn> {
         let plans = (0..90).map(generate).filter(|plan| 3 <= plan.voters);
         let drawn = plans.map(|plan| {

@@ -27,7 +27,7 @@ pub struct Shrunk {
     pub runs: u64,
 }
 
-/// How many seeds a smaller plan is tried with, if it has many lines and if it has few.
+/// How many seeds to try for a smaller plan, depending on its number of lines.
 const SEEDS_FOR_MANY_LINES: u64 = 1;
 const SEEDS_FOR_FEW_LINES: u64 = 6;
 

@@ -21,8 +21,8 @@ const NO_MEMBER: NodeId = NodeId(0xbad);
 /// An index beyond the end of any log.
 const FAR: u64 = 1 << 40;
 
-/// Makes an invalid message from one that has just arrived, and that `raft` has not processed yet.
-/// `None` if there is no invalid form of it.
+/// Makes an invalid variant of `message`, which has just arrived and has not been processed by
+/// `raft` yet. Returns `None` if there is no such variant.
 pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> Option<Message> {
     let mut invalid = message.clone();
     if rng.below(8) == 0 {

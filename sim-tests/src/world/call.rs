@@ -5,7 +5,7 @@ use raft_core::types::{Index, Time};
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{Cluster, Machine};
 
-/// The id of a request on one node. It is unique across all simulated machines.
+/// The id of a call. It is unique across all simulated machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CallId(pub(super) u64);
 

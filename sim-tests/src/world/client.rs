@@ -25,9 +25,9 @@ pub(super) struct OpenOp<A: App> {
     pub(super) request: A::Request,
     /// How many machines have refused the connection.
     pub(super) connections_refused: u8,
-    /// How often the client was redirected to another cluster.
+    /// How many times the client was redirected to another cluster.
     pub(super) redirects: u8,
-    /// How often the request was sent again although it may have been carried out.
+    /// How many times the request was sent again although it may have been carried out.
     pub(super) repeats: u8,
     /// When the client gives up waiting for its latest attempt.
     pub(super) gives_up_at: Time,

@@ -50,7 +50,7 @@ pub(super) struct Host<A: App> {
     /// When the last of the current disk calls ends.
     pub(super) disk_busy_until: Time,
     pub(super) faults: LastingFaults,
-    /// When a fault of the plan last kept the disk so full that the log had no space.
+    /// The last time at which a full-disk fault left no space for the log.
     pub(super) log_was_full: Option<Time>,
     /// The disk was damaged, so the node is not required to recover.
     pub(super) damaged: bool,

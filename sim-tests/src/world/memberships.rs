@@ -83,8 +83,8 @@ impl Memberships {
         })
     }
 
-    /// Whether the cluster can go on if the `lost` nodes never come back and `removed` is removed,
-    /// even if all lost learners become voters.
+    /// Whether the cluster keeps a quorum if the `lost` nodes never come back and `removed` is
+    /// removed. This assumes the worst case: lost learners that wait for promotion become voters.
     pub(super) fn survive(&self, lost: impl Fn(NodeId) -> bool, removed: Option<NodeId>) -> bool {
         let lost_learners = |membership: &Membership| {
             let learners = membership.learners().iter();

@@ -67,7 +67,7 @@ pub struct World<A: App> {
     network: Network,
     clients: Vec<Client<A>>,
     calls: BTreeMap<CallId, ActiveCall<A>>,
-    /// The tasks of leaders and operators, each by the id of its current step.
+    /// The tasks of leaders and operators, keyed by the id of their current step.
     tasks: BTreeMap<CallId, ActiveTask<A>>,
     last_call: CallId,
     last_copy: CopyId,
@@ -80,7 +80,7 @@ pub struct World<A: App> {
     /// The indexes in `plan.faults` of the triggered faults that are waiting for a process to reach
     /// a certain state.
     triggers: Vec<usize>,
-    /// The machines that have applied commands since the triggers were last looked at.
+    /// The machines that have applied commands since `triggers` was last checked.
     have_applied: MachineSet,
     /// For each node and cluster id: when the node last answered that it would form that cluster.
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,

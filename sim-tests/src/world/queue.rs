@@ -40,7 +40,7 @@ pub(super) enum Event {
     AssignKeys,
     /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
-    /// The step of a task with this id has a result, or reaches its timeout.
+    /// The task step with this id has a result, or has timed out.
     Task(CallId),
     /// Time to check whether all moves between the clusters have ended.
     CheckMoves,
@@ -49,7 +49,7 @@ pub(super) enum Event {
 /// An event of one process. [`Event::code`] puts the discriminant into the hash of the run. The
 /// gaps in the numbering are the codes of the other `Event` variants.
 ///
-/// The work of a thread or a disk takes effect at the event that ends it.
+/// Simulated work of a thread or a disk takes effect at the event that marks its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProcessEvent {
     Start = 1,

@@ -11,15 +11,16 @@ pub(super) struct ActiveTask<A: App> {
     pub(super) task: Box<dyn Task<A>>,
     /// `None` for the task of an operator.
     pub(super) leader: Option<Leadership>,
-    /// The input of the next step. Until a result has arrived, it is that of a timeout.
+    /// The input of the next step. Until a result arrives, this holds the input to use after a
+    /// timeout.
     pub(super) input: TaskInput<A>,
-    /// The machine to which the last step has sent a request, if it has.
+    /// The machine to which the last step sent a request, if any.
     pub(super) asked: Option<Machine>,
-    /// The machines that have served the last request that this task sent them.
+    /// The machines that answered successfully the last time this task asked them.
     pub(super) reliable: MachineSet,
 }
 
-/// The time in which one process leads.
+/// Identifies one period of leadership: one process in one term.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Leadership {
     pub(super) machine: Machine,

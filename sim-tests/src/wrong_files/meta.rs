@@ -35,8 +35,8 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
             }
             // Not UTF-8.
             3 => bytes[NAME_AT] = 0xff,
-            // The file is truncated: the checksum directly follows the node id or, in the next arm,
-            // the first eight bytes.
+            // This arm and the next truncate the file. Here the checksum directly follows the node
+            // id; in the next arm it follows the first eight bytes.
             4 => {
                 bytes.truncate(FORMED_AT + CRC_BYTES);
                 let length = bytes.len() as u32;

@@ -215,7 +215,7 @@ pub struct RecoverArgs {
     /// The new directory [default: the most up-to-date DIR with `.recovered` appended]
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// Addresses of old members at which other programs run now
+    /// Skip the running-member check for these addresses, because other programs now use them
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub ignore: Vec<String>,
     /// The encryption key of the old directories, which is also used for the new directory.

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// The names that lead to a command, separated by spaces, and the examples of that command.
+/// Pairs of a subcommand path, such as `lease grant`, and the examples for that subcommand.
 const EXAMPLES: &[(&str, &str)] = &[
     ("put", "kv put color blue\n    kv put color red --if-rev 7\n    kv put session 1 --ttl 30s"),
     ("get", "kv get color"),
@@ -82,7 +82,7 @@ pub fn add(mut command: Command) -> Command {
     command
 }
 
-/// Adds the example to the subcommand that `names` lead to.
+/// Adds the example to the subcommand at the path `names`.
 fn with_example(command: Command, names: &[&str], example: &str) -> Command {
     match names.split_first() {
         Some((name, rest)) => command.mut_subcommand(name, |it| with_example(it, rest, example)),

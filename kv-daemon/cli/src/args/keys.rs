@@ -76,7 +76,7 @@ pub struct WatchArgs {
     /// Begin with the changes of this revision instead of the next change
     #[arg(long, value_name = "REV")]
     pub from: Option<u64>,
-    /// Show the record before each change too, with --format json
+    /// With --format json, also show the key's previous record for each change
     #[arg(long)]
     pub prev: bool,
     /// End after this many changes
@@ -103,7 +103,7 @@ pub enum LeaseCommand {
         /// How long the lease lasts without being renewed
         #[arg(value_parser = parse_duration)]
         ttl: Duration,
-        /// A key of the cluster that has the lease
+        /// Selects the cluster of the lease: any key that this cluster owns
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
@@ -114,7 +114,7 @@ pub enum LeaseCommand {
         /// Renew it only once
         #[arg(long)]
         once: bool,
-        /// A key of the cluster that has the lease
+        /// Selects the cluster of the lease: any key that this cluster owns
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
@@ -122,7 +122,7 @@ pub enum LeaseCommand {
     Show {
         /// Its id
         id: u64,
-        /// A key of the cluster that has the lease
+        /// Selects the cluster of the lease: any key that this cluster owns
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
@@ -130,13 +130,13 @@ pub enum LeaseCommand {
     Revoke {
         /// Its id
         id: u64,
-        /// A key of the cluster that has the lease
+        /// Selects the cluster of the lease: any key that this cluster owns
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
     /// Print the ids of all leases
     List {
-        /// A key of the cluster that has the leases
+        /// Selects the cluster of the leases: any key that this cluster owns
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },

@@ -127,7 +127,7 @@ pub struct PlanArgs {
     /// Write the changed shard map to this file
     #[arg(long, value_name = "FILE", global = true)]
     pub out: Option<PathBuf>,
-    /// Draw which cluster gives slots to which into this file
+    /// Write a diagram of the slot moves between clusters to this file
     #[arg(long, value_name = "FILE", global = true)]
     pub svg: Option<PathBuf>,
 }
@@ -308,7 +308,8 @@ pub enum DraftCommand {
     },
 }
 
-/// The servers take 0 for no limit. Here it is refused, because it reads like a pause.
+/// Parses a speed limit. `off` becomes 0, which the servers treat as no limit. A literal `0` is
+/// refused, because a user could expect it to pause the moves.
 fn speed_limit(text: &str) -> Result<u64, String> {
     if text == "off" {
         return Ok(0);

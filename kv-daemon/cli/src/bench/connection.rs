@@ -1,9 +1,9 @@
 //! One connection of the benchmark, which sends one request at a time.
 //!
 //! Requests bypass the client library, so that the benchmark measures the server and not the
-//! client. Each request is prepared as bytes in which only the digits of the key change, and only
-//! the necessary parts of an answer are parsed. There are no redirects: a server forwards a key
-//! that has moved.
+//! client. Each request is serialized once, and only the digits of its key are overwritten before
+//! each send. Only the necessary parts of an answer are parsed. There are no redirects: a server
+//! forwards a key that has moved.
 
 use std::io;
 

@@ -30,8 +30,8 @@ use crate::exit::{CliError, NO_SERVER};
 use crate::output::{self, Table, counted};
 use crate::session::Session;
 
-/// At least this many clients write the keys before the measurement, so that the measurement starts
-/// soon.
+/// The minimum number of clients that write all keys before a benchmark with reads. Using many
+/// clients keeps this phase short.
 const FILL_CLIENTS: usize = 64;
 
 /// The keys of `kv bench` begin with this.

@@ -16,8 +16,8 @@ use super::results::Results;
 use super::schedule::Schedule;
 use crate::shard_map;
 
-/// How long a client waits after a failed connection attempt, or for a key that is moving, so that
-/// it does not retry in a tight loop.
+/// How long a client waits before it retries, after a failed connection attempt or while a key is
+/// moving to another cluster. Avoids a tight retry loop.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The settings and counters that all clients share.
@@ -130,7 +130,8 @@ pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
     results
 }
 
-/// A connection to each cluster. Those in `old` are kept if their cluster has the same servers.
+/// Returns one connection per cluster. Reuses a connection from `old` if its cluster's servers have
+/// not changed.
 fn connections_to(
     targets: &Targets,
     client: usize,

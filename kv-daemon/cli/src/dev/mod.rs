@@ -2,9 +2,10 @@
 //! `status` shows them. `certs` makes certificates, also for nodes on other machines.
 //!
 //! All files of the clusters are in one directory: a data directory for each node, `carp.json` (the
-//! first shard map, if there are several clusters), `log` (the output of all nodes), and `dev.json`
-//! (ports and processes). The nodes run this same executable, as `kv serve`, so they always have
-//! the same build. They stop when the `kv dev up` that started them ends, even if it is killed.
+//! initial shard map, if there are several clusters), `log` (the output of all nodes), and
+//! `dev.json` (ports and processes). The nodes run this same executable, as `kv serve`, so they
+//! always have the same build. They stop when the `kv dev up` that started them ends, even if it is
+//! killed.
 
 mod certificates;
 mod down;

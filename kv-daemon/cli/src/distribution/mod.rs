@@ -121,8 +121,8 @@ impl Placement {
             Spread::of(counts, expected).expect("there are keys, and a member with weight")
         };
         let against_weights = spread(&by_map, &weights);
-        // Keys fall into slots at random, so chi-square and p compare the keys of a member with its
-        // number of slots, not with its weight.
+        // Chi-square and its p-value test whether keys fall into slots at random. So they compare a
+        // member's key count with its number of slots, not with its weight.
         let against_slots = spread(&by_map, &slots);
         let map_spread = Spread { chi2: against_slots.chi2, p: against_slots.p, ..against_weights };
         KeyCounts {

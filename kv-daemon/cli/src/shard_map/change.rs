@@ -1,6 +1,7 @@
-//! The commands that change the shard map in force. Those that decide where slots go (`add`,
-//! `drain`, `remove`, `weight`, `forget`, `cancel`, `apply`) all take the same steps: show the dry
-//! run, ask, make the change, and follow the moves. `pause`, `resume` and `limit` act at once.
+//! The commands that change the live shard map. Those that decide where slots go (`add`, `drain`,
+//! `remove`, `weight`, `forget`, `cancel`, `apply`) all take the same steps: show a preview, ask
+//! for confirmation, make the change, and follow the moves. `pause`, `resume` and `limit` act at
+//! once.
 
 use carp::{Member, ShardMap};
 use kv_client::json::shard_map::PlannedChange;
@@ -106,7 +107,8 @@ async fn set_pace(session: &Session, change: &MapChange, done: &str) -> Result<(
     Ok(())
 }
 
-/// Shows the plan and the warning, asks, calls `make`, and follows the moves.
+/// Shows the plan and the warning, asks for confirmation, calls `make` to make the change, and
+/// follows the moves.
 async fn carry_out(
     session: &Session,
     options: &ChangeOptions,

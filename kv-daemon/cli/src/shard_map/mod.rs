@@ -79,7 +79,7 @@ pub fn read_file(path: &Path, in_force: Option<&ShardMap>) -> Result<ShardMap, C
     map.map_err(|error| CliError::file(path, error))
 }
 
-/// Writes a file, and tells the user that it has `what`.
+/// Writes a file, and tells the user where it is. `what` describes the contents.
 fn write_file(session: &Session, what: &str, path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::write(path, text).map_err(|error| CliError::file(path, error))?;
     session.note(format!("{what} is in {}", path.display()));
@@ -100,7 +100,7 @@ pub fn servers(member: &Member) -> Vec<ServerUrl> {
     member.urls.iter().filter_map(|url| url.parse().ok()).collect()
 }
 
-/// A change of the members from its arguments on the command line.
+/// Converts command line arguments to a change of the map's members.
 fn change_of(command: ChangeCommand) -> Result<Change, CliError> {
     Ok(match command {
         ChangeCommand::Add(new) => Change::Add(member(&new.name, &new.urls, new.weight)?),
@@ -122,7 +122,7 @@ fn member_id(name: &str) -> Result<MemberId, CliError> {
     })
 }
 
-/// A member from its arguments on the command line.
+/// Builds a member from command line arguments.
 fn member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
     let mut member = Member::new(member_id(name)?, urls.iter().map(ServerUrl::to_string).collect());
     member.weight = weight;

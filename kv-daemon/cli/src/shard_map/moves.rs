@@ -1,4 +1,4 @@
-//! `kv carp moves`: shows how far the slots have moved, once or until they have all arrived. It
+//! `kv carp moves`: shows the progress of slot moves, either once or until all moves are done. It
 //! only observes: the clusters move the slots whether or not anybody follows them.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the progress is written as a line of its own, if there is no terminal for a bar.
+/// How often a progress line is printed if there is no terminal to show a progress bar.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 const MOVES_GO_ON: &str = "the clusters go on by themselves unless the moves are paused; see \
@@ -52,8 +52,8 @@ pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> 
     }
 }
 
-/// Shows a progress bar until no slot is left to move, and all clusters have the same map, of
-/// `epoch` or later. Fails after Ctrl-C, or if nothing has moved for `stall_timeout`.
+/// Shows a progress bar until no slot is left to move, and all clusters have the same map with an
+/// epoch of at least `epoch`. Fails after Ctrl-C, or if nothing has moved for `stall_timeout`.
 pub async fn follow(
     session: &Session,
     epoch: u64,
@@ -122,8 +122,9 @@ async fn poll_until_finished(
     }
 }
 
-/// Whether each cluster serves as many slots as the map says. That is not so if slots have moved
-/// just before their move was cancelled: they move back once the map shows their new owner.
+/// Whether each cluster serves as many slots as the map says. The counts can differ after a
+/// cancellation: slots that moved just before it still have to move back. They do so once the map
+/// shows their new owner.
 async fn serve_their_slots(session: &Session, progress: &MovesProgress) -> bool {
     let Ok(Some(map)) = session.client.shard_map().await else { return false };
     let serves = |(member, slots): (&carp::Member, usize)| {
@@ -132,7 +133,7 @@ async fn serve_their_slots(session: &Session, progress: &MovesProgress) -> bool 
     map.epoch().0 == progress.epoch && map.members().iter().zip(map.slot_counts()).all(serves)
 }
 
-/// What holds up the moves, as sentences.
+/// One message for each problem that holds up the moves.
 fn problems(progress: &MovesProgress) -> BTreeSet<String> {
     let problem = |cluster: &ClusterProgress| match cluster {
         ClusterProgress::Failed { id, error } => Some(format!("{id} does not answer: {error}")),

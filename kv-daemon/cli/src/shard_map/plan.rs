@@ -1,6 +1,6 @@
 //! `kv carp plan`: shows which slots (groups of keys) would move if a cluster were added, drained,
-//! removed or given another weight. It computes this itself, so it also works on a map in a file.
-//! The clusters keep their shard map; `--out` writes the changed map to a file.
+//! removed or given another weight. The plan is computed locally, so it also works on a map in a
+//! file. The clusters keep their shard map; `--out` writes the changed map to a file.
 
 use kv_client::json::shard_map::PlannedChange;
 

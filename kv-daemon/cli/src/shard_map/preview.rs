@@ -10,7 +10,7 @@ use crate::exit::CliError;
 use crate::output::{self, Table};
 use crate::session::Session;
 
-/// Prints the members before and after a change. A table for people also shows who gives to whom.
+/// Prints the members before and after a change. The table format also lists the moves.
 pub fn show(session: &Session, plan: &PlannedChange) -> Result<(), CliError> {
     let mut out = output::stdout();
     member_table(plan).show(session.format, &mut out)?;
@@ -42,7 +42,7 @@ pub fn is_confirmed(question: &str) -> Result<bool, CliError> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Who gives how many slots to whom.
+/// A table with the source, the destination and the number of slots of each move.
 pub fn move_table(moves: &[PlannedMove]) -> Table {
     let mut table = Table::new(&["from", "to", ">slots"]);
     for one in moves {

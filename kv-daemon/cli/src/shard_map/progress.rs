@@ -18,7 +18,8 @@ const BAR_LENGTH: usize = 20;
 pub struct Meter {
     /// The reports within [`WINDOW`], and the last one before it.
     samples: VecDeque<Sample>,
-    /// The first report of the current plan, or the last one during a pause.
+    /// The baseline for estimating the time left: the first report of the current plan or, after a
+    /// pause, the last report during that pause.
     start: Sample,
     slots_planned: usize,
     is_paused: bool,
@@ -87,7 +88,8 @@ impl Meter {
         }
         let rate = (last.bytes - first.bytes) as f64 / (last.time - first.time).as_secs_f64();
         let line = format!("{line}, {}/s", size(rate));
-        // Slots arrive in groups, so under a low limit the window may have seen none.
+        // Slots arrive in groups, so with a low speed limit none may have arrived within the
+        // window. In that case, estimate from `start`.
         let since = [first, &self.start]
             .into_iter()
             .find(|since| self.start.time <= since.time && last.slots_left < since.slots_left);

@@ -80,7 +80,7 @@ pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<Deleted, Er
     call(client, "KV/DeleteRange", &request, Access::Write).await.map(deleted)
 }
 
-/// The page after the key `after`, at `revision` or the current one.
+/// Reads the page that follows the key `after`, as of `revision` (by default the current revision).
 pub async fn list(
     client: &Client,
     options: &ListOptions,

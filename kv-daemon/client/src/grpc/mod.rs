@@ -1,5 +1,5 @@
-//! A connection for gRPC, to a node or to etcd, and the headers that both sides of a call use. The
-//! `keys` module sends the requests of a [`Client`] over this connection.
+//! A gRPC connection to a node or to etcd. Also has the gRPC headers that client and server share.
+//! The `keys` module sends the requests of a [`Client`] over this connection.
 
 pub(crate) mod keys;
 mod unvectored;

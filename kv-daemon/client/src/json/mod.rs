@@ -216,7 +216,8 @@ pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
     ))
 }
 
-/// Reads an [`EventJson`]. `id` and `kind` are those of the server-sent event.
+/// Reads an [`EventJson`]. `id` and `kind` are the `id` and `event` fields of the server-sent event
+/// that carried it.
 pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     #[derive(Deserialize)]
     struct Received {

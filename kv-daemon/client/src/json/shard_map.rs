@@ -1,5 +1,5 @@
-//! The JSON with which servers describe a planned change of the shard map, and the progress of the
-//! moves that follow from it.
+//! The JSON that describes a planned change of the shard map, and the progress of the resulting
+//! moves.
 
 use carp::plan::{MemberComparison, Move, compare_members};
 use carp::{MemberId, ShardMap};
@@ -12,7 +12,7 @@ pub struct PlannedChange {
     pub epoch: Option<u64>,
     /// The epoch of the changed map.
     pub epoch_after: u64,
-    /// The number of all slots.
+    /// The total number of slots.
     pub slots: usize,
     /// The number of slots that move.
     pub moved: usize,
@@ -33,7 +33,7 @@ pub struct PlannedMove {
     pub slots: usize,
 }
 
-/// How far the planned moves have got (`GET /carp/moves`).
+/// The progress of the planned moves (`GET /carp/moves`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovesProgress {
     /// The epoch of the newest map that any member has reported.
@@ -46,13 +46,13 @@ pub struct MovesProgress {
     pub slots_planned: usize,
     /// The number of slots that still have to move.
     pub slots_left: usize,
-    /// Between which members those slots move.
+    /// The remaining moves, by source and destination.
     pub moves: Vec<PlannedMove>,
-    /// What each member says about itself.
+    /// One report per member.
     pub clusters: Vec<ClusterProgress>,
 }
 
-/// What one member says about itself, or why it says nothing.
+/// One member's report, or the reason why it is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum ClusterProgress {
@@ -80,11 +80,11 @@ pub struct ClusterReport {
     pub keys: u64,
     /// The number of keys that it has ever copied from other clusters.
     pub imported_keys: u64,
-    /// The size of all that it has ever copied from other clusters.
+    /// The number of bytes that it has ever copied from other clusters.
     pub imported_bytes: u64,
     /// The move to this cluster that is in progress.
     pub import: Option<OpenImport>,
-    /// Why its last move has failed, if it still waits for slots.
+    /// Why its last move failed. Set only while it is still waiting for slots.
     pub problem: Option<String>,
 }
 

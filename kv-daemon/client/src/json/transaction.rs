@@ -42,8 +42,8 @@ pub fn parse_with(json: &[u8], encoding: ValueEncoding) -> Result<Command, Strin
     command.map_err(|error| error.to_string())
 }
 
-/// `BASE64` says whether `value` is base64. It is a parameter of the type because a derived
-/// `Deserialize` cannot be given an argument.
+/// `BASE64` says whether `value` is base64. It is a const generic because a derived `Deserialize`
+/// cannot be given an argument.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TransactionFields<const BASE64: bool> {

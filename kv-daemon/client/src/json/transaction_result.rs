@@ -28,8 +28,9 @@ impl Serialize for ResultJson<'_> {
     }
 }
 
-/// The results of one transaction as a flat list: the entry of a nested transaction is followed by
-/// the results of its operations. The `usize` is the remaining nesting depth, including this level.
+/// Serializes the results of one transaction. The slice is flat: the entry of a nested transaction
+/// is followed by the results of its operations. The `usize` is the remaining nesting depth,
+/// including this level.
 struct ResultList<'a>(&'a [OperationResult], usize, ValueEncoding);
 
 impl Serialize for ResultList<'_> {

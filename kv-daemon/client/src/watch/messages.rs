@@ -70,7 +70,7 @@ impl MessageReader {
             let line = line.trim_end_matches('\r');
             if line.is_empty() {
                 let message = std::mem::take(&mut self.message);
-                // An empty line also follows a comment, which is not an event: skip it.
+                // A comment also ends with an empty line, but is not an event.
                 if message != Message::default() {
                     return Some(message);
                 }

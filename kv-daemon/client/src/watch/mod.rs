@@ -34,7 +34,7 @@ use crate::url::{ServerUrl, push_param};
 /// considered broken.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
-/// The position from which a cluster is watched that was added during the watch.
+/// The start position for a cluster that joins the shard map during the watch.
 const BEFORE_FIRST_REVISION: &str = "0";
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -62,7 +62,7 @@ impl Client {
     /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
     /// of them, the events of all clusters are merged; events are then ordered only within each
     /// cluster. Even the events of one key can then arrive out of order while the key moves, but
-    /// their revisions always have the order of the changes.
+    /// their revisions always reflect the true order.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
@@ -82,7 +82,8 @@ impl Client {
             watch(routes.route(key).servers, Part::Slot { slot_epoch: 0 }).spawn();
             return Watcher { events };
         }
-        // A member that is found later counts as new, so the list of members must be up to date.
+        // Fetch the current members first. A member that is discovered later is treated as newly
+        // added, and is watched from its first revision.
         let deadline = Instant::now() + self.settings().timeout;
         let knows_members =
             self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
@@ -100,11 +101,11 @@ impl Watcher {
     /// Waits for the next event.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no server could be reached for as long as the timeout of the
-    /// client; the watch goes on trying. Any other error ends the watch of one cluster. After the
-    /// watches of all clusters have ended, `next` returns `None`. [`Error::Compacted`] says that
-    /// events may be missing. That includes a cluster that has left the shard map and has stopped
-    /// before the watch has reached its last event.
+    /// [`Error::Unavailable`] if no server was reachable for the duration of the client's timeout;
+    /// the watch keeps trying. Any other error ends the watch of one cluster. After the watches of
+    /// all clusters have ended, `next` returns `None`. [`Error::Compacted`] means that events may
+    /// be missing. It is also returned if a cluster leaves the shard map and shuts down before the
+    /// watch has received all its events.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         self.events.recv().await
     }
@@ -142,17 +143,17 @@ enum Part {
     },
 }
 
-/// Shows whether a watch of a range has all events of a cluster that leaves the shard map.
+/// Tracks a cluster that leaves the shard map, to tell whether a range watch got all its events.
 #[derive(Default)]
 struct Leaving {
     /// Whether the cluster itself has said that it is no longer a member.
     has_left: bool,
-    /// Whether a server has ended the watch since the cluster last said that it is a member. A
-    /// server does that only after it has sent all its events.
+    /// Whether a server has closed the stream normally, which it does only after sending all its
+    /// events. Reset whenever the cluster reports that it is still a member.
     has_sent_all: bool,
 }
 
-/// The clusters that a watch of a range follows. All its parts share this set.
+/// The clusters that a watch of a range follows. Every `ClusterWatch` of the watch shares this set.
 #[derive(Clone, Default)]
 struct Watched(Arc<Mutex<HashSet<MemberId>>>);
 
@@ -212,7 +213,7 @@ impl ClusterWatch {
                 Ended::Retry(why) => Error::Unavailable(format!("{server}: {why}")),
             };
             attempt += 1;
-            // A removed cluster is given up only when it does not answer, because it may still have
+            // Give up on a removed cluster only once it stops answering, because it may still have
             // events that the watch has not received.
             if attempt % self.servers.list().len() == 0 && 1 < attempt && !self.follow_map().await {
                 return;
@@ -299,8 +300,9 @@ impl ClusterWatch {
         true
     }
 
-    /// Looks into the newest shard map after no server of the cluster has answered. Returns false
-    /// if the cluster has left the map, and nothing remains to be watched in its place.
+    /// Adjusts the watch to the newest shard map. Called when no server of the cluster has
+    /// answered. Returns false if this part of the watch should end, because its cluster has left
+    /// the map.
     async fn follow_map(&mut self) -> bool {
         let settings = self.client.settings();
         if !settings.use_shard_map {
@@ -324,8 +326,9 @@ impl ClusterWatch {
                     self.servers = Arc::new(servers);
                 }
             }
-            // As long as the cluster is a member, the watch waits for it even if the slot has left,
-            // because only that cluster has the changes up to the move.
+            // Switch to the slot's new owner only if the old cluster has left the map. Otherwise
+            // keep waiting for the old cluster, because only it has the changes from before the
+            // move.
             (Part::Slot { .. }, Some(key))
                 if !members.iter().any(|member| self.servers.are_at(&member.urls)) =>
             {
@@ -336,8 +339,9 @@ impl ClusterWatch {
         true
     }
 
-    /// Extends a watch of a range to all members in the map of this server. A server ends such a
-    /// watch when its members change, so none is missed if this is called after each connect.
+    /// Extends a watch of a range to all members in the map of this server. Calling this after each
+    /// connect is enough to find every new member, because a server ends range watches whenever the
+    /// members change.
     async fn watch_new_members(
         &mut self,
         server: &ServerUrl,

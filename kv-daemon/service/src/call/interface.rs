@@ -1,6 +1,6 @@
-//! What a [`Call`](super::Call) and the program that drives it tell each other: the state of the
-//! node goes in with every step, the call answers with a [`Step`], and the driver reports the
-//! result of that step as the next [`Input`].
+//! The interface between a [`Call`](super::Call) and its driver (the server or the simulator). With
+//! each step the driver passes in the node's state. The call returns a [`Step`], and the driver
+//! reports the result of that step as the next [`Input`].
 
 use bytes::Bytes;
 use carp::{MemberId, Ownership};
@@ -88,8 +88,8 @@ pub enum Step {
         /// to know it.
         hops: u8,
     },
-    /// Wait until the leader changes from the leader in the [`View`] of this step, but no longer
-    /// than `until`. Result in both cases: [`Input::Waited`].
+    /// Wait until the leader differs from the one in this step's [`View`], or until the time
+    /// `until`. Result in both cases: [`Input::Waited`].
     WaitForLeader {
         /// When to stop waiting.
         until: Time,

@@ -285,8 +285,8 @@ impl Call {
         }
     }
 
-    /// Chooses the first step, for a new call or for a retry. Nothing of this call is in progress
-    /// and nothing was applied.
+    /// Chooses the first step, for a new call or for a retry. No earlier attempt is still in
+    /// flight, and none was applied.
     fn attempt(&mut self, now: Time, view: &View<'_>) -> Step {
         if self.deadline <= now {
             return self.fail(Reason::Deadline, Outcome::NotApplied);
@@ -405,8 +405,8 @@ impl Call {
                 self.fail(Reason::LeaderLost, Outcome::NotApplied)
             }
             proposals::Outcome::NotApplied => {
-                // There was a leader since the last wait, so the wait for the next one gets its
-                // full time.
+                // A leader has been found since the last wait, so restart the time limit for
+                // waiting.
                 self.wait_until = None;
                 self.attempt(now, view)
             }
@@ -507,10 +507,10 @@ impl Call {
         }
     }
 
-    /// Waits for a leader and then retries. Nothing of this call is in progress.
+    /// Waits for a leader and then retries. No earlier attempt is still in flight.
     fn wait_for_leader(&mut self, now: Time, view: &View<'_>) -> Step {
-        // If a leader is known, it has just refused or was unreachable, and `view` does not show
-        // that yet.
+        // If `view` still shows a leader, that node has just refused the request or was
+        // unreachable. Retry after a short pause.
         let pause = if view.leader.is_some() { RETRY_PAUSE } else { LEADER_WAIT_MAX };
         self.wait(now, pause, Reason::NoLeader)
     }
@@ -585,7 +585,7 @@ fn another_node_may_accept(reason: &Reason) -> bool {
 /// Converts the store's reply to the answer for `request`, or to the reason why nothing changed.
 ///
 /// # Panics
-/// If no command of this request can have this reply.
+/// If `reply` is not a possible reply to `request`.
 pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
     match reply {
         Reply::Transaction(result) => {
@@ -616,8 +616,9 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
     }
 }
 
-/// The answer to a put or delete from the result of its transaction. `None` if this is the result
-/// of another write that had the same retry key, and whose fingerprint was forged to match.
+/// Converts the result of a transaction to the answer for `request`. `None` if the result does not
+/// fit the request. That happens only if another write used the same retry key and had a
+/// fingerprint that was forged to match.
 fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
     let TransactionResult { succeeded, revision, operations } = &result;
     Some(match (request, *succeeded, &operations[..]) {
@@ -636,7 +637,7 @@ fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option
     })
 }
 
-/// Whether an answer is of the kind that this request gets.
+/// Whether `answer` is the right kind of answer for `request`.
 fn is_answer_to(request: &Request, answer: &Answer) -> bool {
     match (request, answer) {
         (Request::Get { .. }, Answer::Got { .. })

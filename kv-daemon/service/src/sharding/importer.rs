@@ -1,9 +1,9 @@
 //! Drives the moves of slots to this cluster, one after the other, without IO. The leader calls
 //! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
 //!
-//! The next step follows from the store and from the last answer of the source. The importer itself
-//! remembers only how fast it has been going. So a new leader continues where the old one stopped,
-//! and an old leader that has not noticed its loss only proposes steps that have no effect.
+//! The next step depends on the store and on the source's last answer. The importer itself keeps
+//! only pacing state. So a new leader continues where the old one stopped, and the proposals of a
+//! deposed leader have no effect.
 //!
 //! ```text
 //!  destination's log      asks the source         source's log
@@ -37,24 +37,24 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// That shows that this cluster works, and that few changes are left to send.
 const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// After this many pieces with changes, the slots are frozen although the source has more to send.
-/// Otherwise a move would never end if its keys change faster than they are copied. If the rest
-/// takes too long, the source cancels the move.
+/// After this many catch-up pieces (keys that changed during the copy), the slots are frozen even
+/// if the source has more to send. Otherwise a move would never end if its keys change faster than
+/// they are copied. If sending the remainder takes too long, the source cancels the move.
 const CHANGE_PIECES_MAX: u32 = 200;
 
-/// Under a speed limit, a source spends at most 1/`TIME_PARTS` of its time on pieces.
-/// So copying slows down when the clusters have much else to do, and pieces take longer.
+/// Under a speed limit, a source spends at most 1/`TIME_PARTS` of its time on pieces. On busy
+/// clusters each piece takes longer, so copying slows down.
 const TIME_PARTS: u32 = 4;
 
-/// A piece that took longer counts as this long when the rest after it is computed. Such a piece has
-/// probably waited for an election, and not for a busy cluster.
+/// Caps the duration of a piece when the pause after it is computed. A slower piece was probably
+/// delayed by an election, not by load.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// The sizes of the parts in which slots move.
+/// The batch sizes for moving slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// How many slots move together. With more, more keys wait at the same time in the last steps.
-    /// With fewer, moves take longer, because each one visits all keys of the source.
+    /// How many slots move together. A larger value freezes more keys at once. A smaller value
+    /// takes longer in total, because each move scans all keys of the source.
     pub slots_per_move: usize,
     /// About how large a piece is, in bytes. Other writes wait while a piece is applied.
     pub piece_bytes: u32,
@@ -102,15 +102,15 @@ pub struct Importer {
     asked_at: Time,
     /// When the last piece was committed.
     staged_at: Option<Time>,
-    /// How many pieces with changes were asked for since the move began or was last frozen.
+    /// How many catch-up pieces were requested since the move began or was last frozen.
     change_pieces: u32,
     /// When the source was asked to freeze the slots of the open move.
     frozen_at: Option<Time>,
     /// See [`Importer::take_pause`].
     pause: Option<Duration>,
-    /// The number of failed moves in the store when it was last looked at.
+    /// The store's count of failed moves at the last check.
     failures: u64,
-    /// How many bytes were fetched beyond the speed limit, at which time.
+    /// The bytes fetched in excess of the speed limit, and when that number was last updated.
     debt: (u64, Time),
 }
 
@@ -185,7 +185,8 @@ impl Importer {
         }
     }
 
-    /// If the last step has completed a move: at most how long writes to its slots had to wait.
+    /// If the last step completed a move, returns an upper bound on how long writes to its slots
+    /// were blocked.
     pub fn take_pause(&mut self) -> Option<Duration> {
         self.pause.take()
     }
@@ -206,7 +207,7 @@ impl Importer {
         }
     }
 
-    /// The next step of an import that has not got all data yet.
+    /// The next step of an import that is still copying data.
     fn copy(&mut self, now: Time, ownership: &Ownership, store: &Store, import: &Import) -> Step {
         let (map, progress) = (ownership.shard_map(), store.import_progress());
         let is_recent = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
@@ -221,7 +222,7 @@ impl Importer {
             self.change_pieces = self.change_pieces.saturating_add(1);
         } else {
             let wait = self.pay_debt(now, speed_limit(map, import));
-            let wait = wait.max(self.rest_after_piece(now, map, import));
+            let wait = wait.max(self.pause_after_piece(now, map, import));
             if map.pace().paused {
                 return Step::Wait(IDLE_PAUSE);
             }
@@ -262,9 +263,10 @@ impl Importer {
             }
             // The source does not have the shard map with this move yet.
             (None, false) if next == Cursor::default() => Step::Wait(IDLE_PAUSE),
-            // One of the two clusters was restored from a backup, and this import is of no use. Or
-            // a newer leader has made it ready. Then the command does nothing, because a ready
-            // import is discarded only after the source has cancelled it.
+            // There are two possible causes. Either one of the clusters was restored from a backup,
+            // which makes this import useless. Or a newer leader has already made the import ready.
+            // In the second case `Discard` does nothing, because a ready import is discarded only
+            // after the source has cancelled it.
             (Some(ExportState::Released { .. }) | None, false) => {
                 propose(MoveCommand::Discard(id, ImportProblem::Corrupt))
             }
@@ -272,7 +274,7 @@ impl Importer {
     }
 
     fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
-        // Under a low limit, pieces are smaller, so that each second has several of them.
+        // Under a low limit, pieces are smaller, so that several are sent per second.
         let limit =
             if from.has_all_keys() { None } else { speed_limit(ownership.shard_map(), import) };
         let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
@@ -280,16 +282,16 @@ impl Importer {
         ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
     }
 
-    /// How long the importer still has to rest after the last piece; see [`TIME_PARTS`].
-    fn rest_after_piece(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
+    /// The remaining pause after the last piece; see [`TIME_PARTS`].
+    fn pause_after_piece(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
         let is_limited = map.pace().limit_bytes_per_s != 0;
         let Some(staged_at) = self.staged_at.filter(|_| is_limited) else { return Duration::ZERO };
         let piece_time = staged_at.since(self.asked_at).min(PIECE_TIME_MAX);
         (staged_at + piece_time * (TIME_PARTS * destinations(map, import) - 1)).since(now)
     }
 
-    /// Subtracts what the speed limit has allowed since the last call. Returns how long it takes
-    /// until nothing is left.
+    /// Reduces `debt` by the bytes that the speed limit has allowed since the last call. Returns
+    /// the time until `debt` reaches zero.
     fn pay_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
         let Some(bytes_per_s) = bytes_per_s.map(u128::from) else {
             self.debt = (0, now);
@@ -303,11 +305,11 @@ impl Importer {
     }
 }
 
-/// How many bytes this cluster may fetch from the source in a second: its share among all clusters
-/// that import from there. `None` if there is no limit.
+/// How many bytes per second this cluster may fetch. The source's limit is split evenly among all
+/// clusters that import from it. `None` if there is no limit.
 fn speed_limit(map: &ShardMap, import: &Import) -> Option<u64> {
     let limit = Some(map.pace().limit_bytes_per_s).filter(|limit| *limit != 0)?;
-    // Waits are so short that a lower limit would be rounded down to nothing.
+    // At least 100: with a lower limit, the bytes allowed per short wait would round down to zero.
     Some((limit / u64::from(destinations(map, import))).max(100))
 }
 

@@ -1,12 +1,12 @@
-//! What the leader of a cluster does about the other clusters of its shard map, without IO:
+//! How the leader of a cluster cooperates with the other clusters in its shard map, without IO:
 //!
 //! - It asks them for a [`Report`] from time to time, and follows the newest map
-//!   ([`Report::next_map`]). The leader of the coordinator also publishes the slots that have
-//!   moved.
+//!   ([`Report::next_map`]). In the coordinator cluster, the leader also records completed moves in
+//!   a new map.
 //! - Its [`importer::Importer`] fetches the slots that the map plans to move to this cluster.
 //!
-//! A cluster acts only on what another cluster says about itself. No third party passes on a
-//! message of a move, so a move ends even if the coordinator is down.
+//! A cluster acts only on what another cluster says about itself. Source and destination talk
+//! directly, so a move completes even if the coordinator is down.
 
 pub mod importer;
 
@@ -58,7 +58,7 @@ pub enum ShardRequest {
 pub enum ShardAnswer {
     /// `None` if the cluster has no shard map.
     Report(Option<Box<Report>>),
-    /// How far the move has got at its source; `None` if the source does not know it.
+    /// The state of the move at its source; `None` if the source does not know the move.
     Export(Option<ExportState>),
     /// A piece for [`MoveCommand::Stage`](crate::store::moves::MoveCommand::Stage).
     Piece(Bytes),
@@ -139,9 +139,10 @@ impl Report {
         ShardMap::from_json(self.map.as_ref()?).ok()
     }
 
-    /// The map that a cluster should propose to its log after it has got these reports of other
-    /// members: the newest of their maps or, if it is the coordinator, its own map with the slots
-    /// that have moved. `None` if its map is up to date.
+    /// The map that a cluster should propose, given these reports from other members. That is the
+    /// newest reported map, if it is newer than the cluster's own. Otherwise the coordinator
+    /// proposes its own map, updated with the slots that have moved. `None` if the map is up to
+    /// date.
     pub fn next_map(ownership: &Ownership, reports: &[Report]) -> Option<ShardMap> {
         let ours = ownership.shard_map();
         let with_map = reports.iter().filter(|it| it.map.is_some() && ours.epoch() < it.epoch);

@@ -7,8 +7,9 @@
 //! The store never forgets an answer early to make room: when full, it refuses new writes that have
 //! a retry key.
 //!
-//! When a slot moves, the destination gets a copy of each answer whose first key is in that slot.
-//! A repeated write is sent to the cluster that owns its first key, so it finds the answer there.
+//! When a slot moves, the destination gets a copy of the answer to each write whose first key is in
+//! that slot. A repeated write is sent to the cluster that owns its first key, so it finds the
+//! answer there.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -67,7 +68,8 @@ pub(crate) type AnswerPosition = (u64, RetryKey);
 /// A write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Answered {
-    /// The index of the log entry with the write, or with the copy from another cluster.
+    /// The log index of the write or, for an answer copied from another cluster, of the entry that
+    /// imported it.
     index: u64,
     /// The XXH64 of the command, to detect a different command with the same retry key.
     command: u64,
@@ -182,8 +184,8 @@ impl Answers {
         );
     }
 
-    /// Keeps a copy of an answer of another cluster, which the entry with this index has brought.
-    /// If the retry key is in use here, a retry gets this cluster's answer, or is refused as a
+    /// Keeps an answer that was copied from another cluster by the log entry at `index`. If the
+    /// retry key is already in use here, a retry gets this cluster's answer, or is refused as a
     /// different write. In both cases it is not carried out twice.
     pub fn keep_copy(&mut self, key: RetryKey, answered: Answered, index: Index) {
         let answered = match self.by_key.remove(&key) {
@@ -197,8 +199,8 @@ impl Answers {
         self.insert(key, Answered { index: index.0, ..answered });
     }
 
-    /// Whether answers of other clusters can be kept. They get more room than new answers, so that
-    /// clients which fill the table do not stop a move.
+    /// Whether there is room for answers copied from other clusters. Copies have a higher limit
+    /// than new answers, so that clients cannot block a move by filling the table.
     pub fn has_room_for_copies(&self) -> bool {
         self.bytes < 4 * BYTES_MAX
     }

@@ -20,7 +20,7 @@ pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
     assert!(length <= BYTES_MAX, "a part of the store takes more than 3 GiB");
 }
 
-/// Decodes a value that takes exactly these bytes. The error says what is wrong with them.
+/// Decodes a value, which must use up all of `bytes`. The error says what is wrong with them.
 ///
 /// bincode allocates memory for a length prefix before it checks that the bytes exist, up to a
 /// limit that must be a compile-time constant. Shorter inputs get lower limits, so that a corrupt

@@ -1,5 +1,6 @@
-//! Lists the keys of a range like the files and subfolders of a folder. A subfolder stands for all
-//! keys that are the same up to the first separator after the common prefix of the range.
+//! Lists the keys of a range like the files and subfolders of a folder. If a key contains the
+//! separator after the range's common prefix, it is listed as a subfolder. For example, under the
+//! prefix `a/`, the keys `a/b/1` and `a/b/2` are listed once, as `a/b/`.
 
 use bytes::Bytes;
 

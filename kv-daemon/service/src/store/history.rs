@@ -15,8 +15,8 @@ use super::record::{Key, Stored};
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 
-/// The memory that a change takes in addition to the bytes of the key and of the value that it
-/// replaced: 168 bytes in the map, and the overhead of the buffer of the old value.
+/// The memory overhead of a change: 168 bytes in the map, plus the overhead of the old value's
+/// buffer. The bytes of the key and of the old value are counted separately.
 const CHANGE_BYTES: u64 = 196;
 
 /// How many changes one compaction forgets at most, unless a single transaction has more. The limit
@@ -115,9 +115,9 @@ impl History {
         History { changes: map.finish(), ..history }
     }
 
-    /// The revision to compact to in order to free this many bytes, but drop at most `count`
-    /// changes. `None` if all changes have to go. The changes of one revision are kept or dropped
-    /// together.
+    /// The revision to compact to in order to free `bytes` bytes, while dropping at most `count`
+    /// changes. `None` if that means dropping all changes. The changes of one revision are kept or
+    /// dropped together.
     pub fn revision_after(&self, mut bytes: u64, count: usize) -> Option<u64> {
         let is_kept = |(at, (_, change)): &(usize, (&EventId, &Change))| {
             let is_kept = bytes == 0 || *at == count;
@@ -140,7 +140,8 @@ impl History {
             }
         }
         self.first = first;
-        // No key changes at the revision of a move, so no change may be left.
+        // The history can end up empty, because a move raises the revision without changing any
+        // key.
         if self.changes.len() == 0 {
             self.last = EventId::default();
         }
@@ -174,9 +175,9 @@ impl Store {
         }
     }
 
-    /// The changes of keys of a range, from this id on. Looks at up to `visited_max` changes.
-    /// Returns the id to continue with; if no changes remain, the revision of that id is above the
-    /// store's revision.
+    /// The changes to keys in `range`, starting at the id `from`. Looks at up to `visited_max`
+    /// changes. Returns the id to continue with; if no changes remain, the revision of that id is
+    /// above the store's revision.
     pub fn changes(
         &self,
         range: &KeyRange,

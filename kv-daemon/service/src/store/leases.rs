@@ -6,8 +6,8 @@
 //! so a late proposal cannot end a newer lease with the same id. A key with its own time to live
 //! gets a private lease without an id.
 //!
-//! If several clusters share the keys, a lease belongs to the slot of the key that it was granted
-//! for (its routing key), and moves with that slot ([`super::moves`]).
+//! If several clusters share the keys, each lease has a routing key, which is given when it is
+//! granted. The lease belongs to that key's slot, and moves with that slot ([`super::moves`]).
 
 use std::ops::Bound;
 
@@ -53,7 +53,7 @@ const KEYS_LISTED_MAX: usize = 1000;
 /// | 1 | 1 grant, 2 revoke, 3 end |
 /// | int, int, n | grant: id (0: the store chooses one), time to live in milliseconds, key |
 /// | int, n | revoke: id, key |
-/// | int, int each | end: the term of the leader, the numbers of the leases |
+/// | int, int, int each | end: the term of the leader, how many leases, their internal numbers |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseCommand {
     /// Creates a lease.
@@ -259,7 +259,8 @@ impl Leases {
     /// request that reaches the wrong cluster does not renew or end a lease there.
     fn new_id(&mut self, cluster: Option<&MemberId>) -> u64 {
         let begin = cluster.map_or(0, |name| {
-            // Many JSON parsers keep only 53 bits of a number: 20 bits of the hash and 32 to count.
+            // Many JSON parsers keep only 53 bits of a number: use 20 bits for the hash and 32 for
+            // the counter.
             (XxHash64::oneshot(0, name.as_str().as_bytes()) >> 44) << 32
         });
         // Skip ids that clients have chosen.
@@ -377,7 +378,7 @@ impl Store {
         true
     }
 
-    /// Applies a command about leases in an entry of this term.
+    /// Applies a lease command. `entry_term` is the term of its log entry.
     pub(super) fn apply_lease(&mut self, command: LeaseCommand, entry_term: Term) -> Reply {
         if let LeaseCommand::Grant { key, .. } | LeaseCommand::Revoke { key, .. } = &command
             && !key.is_empty()
@@ -411,15 +412,16 @@ impl Store {
                 None => Reply::NoLease { id },
             },
             LeaseCommand::End { term, mut numbers } => {
-                // If a lease stays here after all, the leader proposes its end again.
+                // Moving leases are skipped. If the move is cancelled, the leader proposes their
+                // end again.
                 numbers.retain(|number| term == entry_term && !self.is_lease_moving(*number));
                 self.end_leases(&numbers)
             }
         }
     }
 
-    /// Whether a lease must not change now, because its slot is in the last steps of a move. For a
-    /// private lease this includes the whole time in which its key is hidden.
+    /// Whether a lease must not change now, because its slot is in the last steps of a move. A
+    /// private lease also counts as moving while this cluster does not serve its key.
     pub(super) fn is_lease_moving(&self, number: u64) -> bool {
         let Some((ownership, lease)) = self.ownership.as_ref().zip(self.leases.get(number)) else {
             return false;

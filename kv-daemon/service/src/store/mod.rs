@@ -5,7 +5,7 @@
 //! Clones of the map share their nodes, so cloning the store is cheap and gives a consistent view
 //! that blocks no writer: snapshots and lists read a clone. The result of [`Store::apply`] depends
 //! only on the store and the command, so replicas that apply the same log hold the same store.
-//! `apply` must not use a clock, a limit of this node, or the origin of the command.
+//! `apply` must not depend on a clock, on a per-node limit, or on where the command came from.
 //!
 //! Rules:
 //! - An empty store is at revision 1, because for clients of etcd 0 means "the current revision".
@@ -15,9 +15,9 @@
 //! - A key's `mod_revision` is the store's revision right after the key's last change. So no two
 //!   states of a key have the same `mod_revision`, even if the key was deleted in between.
 //! - `1 <= create_revision <= mod_revision <= revision` and `1 <= version`.
-//! - If several clusters share a shard map, keys of other clusters are neither read nor written.
-//!   Ownership is checked when a write is applied, and for a read in the view that supplies the
-//!   data. While slots (groups of keys, see `carp`) move, the map also contains keys that this
+//! - If several clusters share a shard map, keys of other clusters are neither read nor written. A
+//!   write checks ownership when it is applied. A read checks it in the same view that it reads
+//!   from. While slots (groups of keys, see `carp`) move, the map also contains keys that this
 //!   cluster does not serve ([`moves`]). No read sees them, and their revisions may be higher than
 //!   the store's. The store's revision rises whenever the cluster starts or stops serving slots.
 
@@ -209,7 +209,7 @@ impl Store {
         }
     }
 
-    /// Applies the command of an entry.
+    /// Applies the command of the log entry at position `at`.
     pub(crate) fn apply_at(&mut self, at: LogPosition, command: LogCommand) -> Reply {
         let (command, length) = match command {
             LogCommand::Transaction(command, length) => (command, length),
@@ -314,8 +314,8 @@ impl Store {
 
     /// The same store without its history, and with all revisions raised by `by`, so that no
     /// condition or watch with an earlier revision matches. The store's own revision is raised by
-    /// one more: a history must contain the changes of its oldest revision, and this one is empty.
-    /// Visits all keys.
+    /// one more, to a revision at which no key changed. This is needed because a history must
+    /// contain the changes of its oldest revision, and the new history is empty. Visits all keys.
     #[must_use]
     pub fn with_revisions_raised(&self, by: u64) -> Store {
         let mut map = Builder::new();

@@ -36,7 +36,7 @@ pub struct SetMap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
     /// The request has to be routed again with the current ownership: its keys belong to one other
-    /// cluster, or it has a range of several clusters.
+    /// cluster, or it has a range that spans several clusters.
     Elsewhere,
     /// The request would change a slot that is about to move. It can be tried again in a moment.
     Frozen,

@@ -58,7 +58,8 @@ impl SharedStore {
         Ok((store.get(key)?, store.revision()))
     }
 
-    /// The slots that this cluster owns; `None` if there is no shard map, and it owns all keys.
+    /// The slots that this cluster owns; `None` if there is no shard map, in which case the cluster
+    /// owns all keys.
     pub fn ownership(&self) -> Option<Arc<Ownership>> {
         self.read().ownership().cloned()
     }

@@ -2,10 +2,10 @@
 //! bytes, handed over in pieces.
 //!
 //! A piece ends when it is full, even in the middle of a value, so no piece is larger than
-//! [`PIECE_BYTES`]. Only the first piece can be slow to produce, because all leases and answers
-//! (saved for retried writes) are encoded for it. The code that stores or sends the pieces adds
-//! checksums. The decoder checks lengths, revisions and key order, and refuses an invalid snapshot
-//! as a whole.
+//! [`PIECE_BYTES`]. Only the first piece can be slow to produce, because it requires encoding all
+//! leases and all answers that are saved for retried writes. The code that stores or sends the
+//! pieces adds checksums. The decoder checks lengths, revisions and key order, and refuses an
+//! invalid snapshot as a whole.
 //!
 //! # Bytes
 //!
@@ -39,8 +39,8 @@
 //! The record after a change is not written: it equals the "before" record of the key's next change
 //! or, if there is none, the key's current record. So no value is written twice, and after a
 //! restore the history again shares its values with the records. The exception is a key whose slot
-//! has moved since the change. Then the record after the change is written first, like a change
-//! with the number 2^32 - 1, which the header does not count.
+//! has moved since the change. Then the "after" record is written just before the change, as a
+//! dummy change with the number 2^32 - 1. The header does not count dummy changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -72,12 +72,12 @@ const HEADER_BYTES: usize = 41;
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
-/// Takes the place of a change's number, and marks the record after the change.
+/// The number of a dummy change, which holds the "after" record of the change that follows it.
 const RECORD_AFTER: u32 = u32::MAX;
 
-/// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. A larger
-/// value keeps a core busy for longer while clients wait (1 MiB takes 2 ms). A smaller value adds
-/// more pauses between pieces.
+/// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. Larger
+/// pieces keep a core busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces mean
+/// more pauses between them.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
@@ -97,7 +97,7 @@ pub(crate) struct SnapshotEncoder {
     last: Option<Key>,
     /// The last change that has been encoded. Changes are encoded after all records.
     last_change: Option<EventId>,
-    /// Whether the record after the next change has been encoded.
+    /// Whether the "after" record of the next change has already been encoded, as a dummy change.
     has_record_after: bool,
     /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
     /// end of a value.
@@ -236,7 +236,7 @@ fn ownership_bytes(store: &Store) -> Vec<u8> {
     store.ownership().map(|ownership| ownership.to_json().into_bytes()).unwrap_or_default()
 }
 
-/// Writes a record without its value; `None`: the key does not exist.
+/// Writes a record without its value. `stored` is `None` if the key does not exist.
 fn put_record_head(out: &mut Vec<u8>, key: &Key, stored: Option<&Stored>) {
     // Built on the stack, so that the capacity of `out` is checked once and not for each field.
     let mut head = [0; RECORD_HEAD_BYTES];
@@ -276,7 +276,7 @@ pub(crate) struct SnapshotDecoder {
     map: Builder<Key, Stored>,
     /// The number of records that the header announced.
     record_count: u64,
-    /// The length of the leases and answers.
+    /// The length of the encoded `Extras`.
     extras_length: usize,
     /// The changes of the history, the newest first.
     changes: Vec<(EventId, Change)>,
@@ -286,7 +286,7 @@ pub(crate) struct SnapshotDecoder {
     before_changes: BTreeMap<Key, Option<Stored>>,
     /// The field that is expected next.
     next: Field,
-    /// The bytes of that field that earlier pieces contained.
+    /// The part of that field that arrived in earlier pieces.
     field: Vec<u8>,
     field_length: usize,
 }
@@ -521,8 +521,8 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Adds the next older change. The record after this change is taken from the key's next newer
-    /// change, or else from the map.
+    /// Adds the next older change. Its "after" record is the "before" record of the key's next
+    /// newer change or, if there is none, the record in the map.
     fn add_change(
         &mut self,
         ChangeHead { id, lease }: ChangeHead,
@@ -586,7 +586,7 @@ fn read_record_head(mut field: &[u8]) -> (Stored, usize, usize) {
     (stored, field.get_u32_le() as usize, usize::from(field.get_u16_le()))
 }
 
-/// The value in a field.
+/// Converts the bytes of a field to a value for the store.
 fn value_of(field: Cow<'_, [u8]>) -> Bytes {
     match field {
         Cow::Borrowed(bytes) => buffer::from_slice(bytes),

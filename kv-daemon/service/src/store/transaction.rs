@@ -32,7 +32,7 @@ impl Command {
                     Operation::Put { .. }
                     | Operation::Expire { .. }
                     | Operation::Delete(Keys::One(_)) => true,
-                    // With a second read, the results could be too large.
+                    // A second read could make the results too large, and so cause a refusal.
                     Operation::Get(_) => {
                         reads += 1;
                         reads == 1
@@ -146,7 +146,8 @@ struct Execution<'a> {
     visits: Visits,
 }
 
-/// How many keys in ranges and changes in the history a transaction has visited so far.
+/// The work that a transaction has done so far: the keys it has visited in ranges, plus the changes
+/// it has visited in the history.
 struct Visits(usize);
 
 impl Visits {

@@ -107,7 +107,8 @@ fn put_answer() -> Answer {
 struct Run(Call);
 
 impl Run {
-    /// Checks the step that follows `input` at this time, while this leader is known.
+    /// Gives `input` to the call at time `now`, with `leader` as the known leader, and checks the
+    /// step that the call returns.
     #[track_caller]
     fn step(&mut self, now: u64, leader: Option<NodeId>, input: Input, expected: Step) {
         let step = self.0.step(ms(now), &led_by(leader), input.clone());
@@ -137,8 +138,8 @@ fn a_leader_proposes_and_answers_with_what_was_applied() {
     check(&request, malformed, Err(failure));
 
     let reply = succeeded(4, vec![OperationResult::Deleted { deleted: 1 }]);
-    // A delete's reply to a put can only be the saved answer of another write with the same retry
-    // key.
+    // If a put gets the reply of a delete, that reply must have been saved for another write with
+    // the same retry key.
     let failure = Failure { reason: Reason::RetryKeyReused, outcome: Some(Outcome::NotApplied) };
     check(&request, reply.clone(), Err(failure));
     let answer = Ok(Answer::Deleted { deleted: 1, revision: 4 });
@@ -607,8 +608,8 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
 }
 
 /// Only the leader knows a lease's remaining time. To renew a lease, a node must be the leader in
-/// the same term before and after the read barrier, because a leader in between may have proposed
-/// to end the lease.
+/// the same term before and after the read barrier, because otherwise another leader may have
+/// proposed to end the lease in the meantime.
 #[test]
 fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
     let renew =

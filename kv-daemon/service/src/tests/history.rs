@@ -91,8 +91,8 @@ fn a_watch_waits_on_a_node_that_lags_behind() {
     assert_eq!(watch.next(), id(5, 0));
 }
 
-/// The leader keeps the history within its limit, in steps, and never gets stuck at a large
-/// transaction.
+/// The leader compacts the history in steps until it is within its limit. A large transaction does
+/// not stall the compaction.
 #[test]
 fn the_leader_compacts_a_history_that_is_too_large() {
     let mut store = SharedStore::new();

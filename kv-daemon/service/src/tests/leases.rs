@@ -14,7 +14,7 @@ use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
 use crate::units::parse_duration;
 
-/// A store and its log.
+/// A store, and the index of the last log entry that it has applied.
 #[derive(Default)]
 struct Node {
     store: SharedStore,
@@ -43,7 +43,7 @@ impl Node {
         UPKEEP.due(&self.store, || ms(now), Term(term), Index(self.index))
     }
 
-    /// The keys that exist.
+    /// All keys in the store, concatenated.
     fn keys(&self) -> String {
         let all = ListQuery { limit: 100, ..ListQuery::default() };
         let names = self.store.list(&all).items.into_iter();
@@ -72,8 +72,8 @@ fn the_end_of_a_lease_deletes_its_keys_in_one_step() {
     assert_eq!((node.keys().as_str(), node.apply(1, &revoke)), ("c", Reply::NoLease { id: 7 }));
 }
 
-/// Both are limited to 100,000 keys, because deleting more in one step would keep a node from
-/// sending heartbeats.
+/// A lease and a range delete are each limited to 100,000 keys, because deleting more in one step
+/// would keep a node from sending heartbeats.
 #[test]
 fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
     let mut node = Node::default();
@@ -125,8 +125,8 @@ fn a_leader_ends_what_was_not_renewed_in_its_full_time() {
     assert_eq!(node.due(20_500, 1).len(), 1, "a lost proposal is repeated");
 }
 
-/// A command that ends a lease is ignored in a later term. The leader of that term restarts every
-/// TTL, even if it is the same node.
+/// A command that ends a lease is ignored in a later term. The leader of the later term restarts
+/// every TTL, even if the same node was the leader before.
 #[test]
 fn an_end_counts_only_in_the_term_in_which_it_was_due() {
     let mut node = Node::default();

@@ -28,7 +28,7 @@ use crate::request::{
 use crate::store::command::{Command, Reply};
 use crate::upkeep::{ANSWERS_KEPT_FOR, FROZEN_MAX, Upkeep};
 
-/// The usual times, and no limit for the history.
+/// The default durations, and no limit on the size of the history.
 const UPKEEP: Upkeep = Upkeep {
     history_bytes_max: u64::MAX,
     answers_kept_for: ANSWERS_KEPT_FOR,

@@ -355,7 +355,7 @@ fn a_request_that_the_store_refuses_is_forwarded() {
     assert_eq!(read.step(ms(2), &view(&now), Input::WrongCluster), forwarded);
 }
 
-/// The reason is the same whether or not this cluster has a leader.
+/// The reported reason is the same whether or not this cluster has a leader.
 #[test]
 fn a_request_that_waits_for_another_cluster_names_the_reason_at_its_deadline() {
     let map = map_of(&["a", "b"]);

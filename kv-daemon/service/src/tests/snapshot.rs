@@ -47,7 +47,7 @@ fn a_snapshot_has_these_bytes() {
         \0\0\0\0\0\0\0\0\0\0\0\0\x01\0a";
     let b = b"\x02\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
         \0\0\0\0\0\0\0\0\x01\0\0\0\x01\0bz";
-    // The newest change comes first, with the record before it.
+    // The newest change comes first. It holds the key's previous record.
     let third = b"\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\
         \x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\
         \0\0\0\0\0\0\0\0\x02\0\0\0\x01\0bxy";
@@ -210,7 +210,8 @@ fn a_snapshot_must_begin_before_its_pieces_and_end() {
 /// A restored value has a buffer of its own, of exactly its size.
 #[test]
 fn restored_values_own_exactly_their_bytes() {
-    // Only buffers of at least this size can tell whether they are shared; see `raft_core::buffer`.
+    // The values are large, because a short buffer cannot report whether it is shared; see
+    // `raft_core::buffer`.
     let sizes = [600, PIECE_BYTES + 1, 2 * PIECE_BYTES + 12_345];
     for size in sizes {
         let pieces = pieces(store_of(&[put("k", &"v".repeat(size))]).snapshot());

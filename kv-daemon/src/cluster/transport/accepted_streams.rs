@@ -2,7 +2,7 @@
 //! log (appends). They carry the peer's requests and this node's answers. `endpoints.rs` checks the
 //! HTTP requests that open them.
 //!
-//! The end of a stream is the first sign that the process of the peer has ended.
+//! When a peer's process dies, the end of its streams is the first sign of it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,11 +26,11 @@ use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, UpgradedStream};
 
-/// Bytes of answers that may be queued for a peer that does not read them.
+/// The maximum total size of the answers queued for a peer that is not reading them.
 const ANSWERS_BYTES_MAX: u64 = 1 << 20;
 
-/// When a sync blocks the log thread for longer than this, the `bulk` runtime takes over reading
-/// appends.
+/// When a disk sync blocks the log thread for longer than this, the `bulk` runtime takes over
+/// reading appends.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 impl Shared {

@@ -57,7 +57,7 @@ pub struct PeerThreads {
 }
 
 impl PeerThreads {
-    /// The thread that reads streams of this kind when a peer has opened them.
+    /// The thread that reads the streams of this kind that peers open to this node.
     pub(super) fn for_accepted(&self, kind: StreamKind) -> &runtime::Handle {
         match kind {
             StreamKind::Control => &self.control,

@@ -1,9 +1,9 @@
 //! The HTTP endpoints under `/raft/`, for other nodes and for people with curl.
 //!
-//! Sender, receiver, cluster and protocol version of a request are checked first, and a refused
-//! request never reaches the Raft core. Nodes usually upgrade the connection to a stream of
-//! messages. A request can also contain a single message; the response then contains the core's
-//! answer. Malformed input causes neither a panic nor unbounded memory use.
+//! A request's sender, receiver, cluster and protocol version are checked first. A refused request
+//! never reaches the Raft core. Nodes usually upgrade the connection to a stream of messages. A
+//! request can also contain a single message; the response then contains the core's answer.
+//! Malformed input causes neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -61,7 +61,8 @@ enum Endpoint {
     Propose,
 }
 
-/// The warp filter for `/raft/*`. It answers every request under that path, also with 404 and 405.
+/// The warp filter for `/raft/*`. It answers every request under that path itself, including with
+/// 404 or 405.
 pub fn routes(
     endpoints: Endpoints,
 ) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
@@ -95,8 +96,8 @@ impl Endpoints {
     }
 
     /// The last peer that addressed this node as a cluster member before this node had joined a
-    /// cluster. If this node is new, it was probably a member of that peer's cluster and has lost
-    /// its disk.
+    /// cluster. This usually means that this node belonged to that peer's cluster and has lost its
+    /// disk.
     pub fn former_peer(&self) -> watch::Receiver<Option<PeerSpec>> {
         self.inner.former_peer.subscribe()
     }
@@ -268,8 +269,9 @@ impl Shared {
     }
 
     /// Delivers the frame in the body to the core and responds with the answer. Large messages are
-    /// accepted only with a `kv-from` header, and one at a time for each sender. A newer message
-    /// cancels the older one, because a peer sends again only after giving up on the older one.
+    /// accepted only with a `kv-from` header, and one at a time for each sender. A second large
+    /// message cancels the first, because a peer sends the second only after giving up on the
+    /// first.
     async fn answer_frame(
         self: &Arc<Self>,
         name: &str,

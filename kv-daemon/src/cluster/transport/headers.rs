@@ -31,7 +31,7 @@ pub(crate) const FRAMES: HeaderValue = HeaderValue::from_static("application/x-b
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
-/// The protocol to which a connection is upgraded when it is to carry frames instead of HTTP.
+/// The value of the `Upgrade` header that switches a connection from HTTP to a stream of frames.
 pub(crate) const PROTOCOL_NAME: HeaderValue = HeaderValue::from_static("kv-raft");
 
 pub(crate) fn insert_peer_headers(link: PeerLink, headers: &mut HeaderMap) {

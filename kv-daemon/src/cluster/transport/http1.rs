@@ -1,5 +1,5 @@
-//! Shared by all HTTP/1.1 requests to other nodes: connecting, driving the connection while waiting
-//! for a response, bodies, and the kinds of failure.
+//! Helpers for HTTP/1.1 requests to other nodes: opening a connection, polling it while waiting for
+//! a response, building and reading bodies, and classifying failures.
 
 use std::future::Future;
 

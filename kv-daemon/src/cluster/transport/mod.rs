@@ -18,8 +18,8 @@
 //!
 //! Two threads read the requests of peers: one takes control messages and never blocks, the other
 //! takes appends and blocks until they are synced. Answers from peers are read on a thread that
-//! also serves clients, so with a single client no other thread has to be woken to answer a
-//! committed write.
+//! also serves clients. With a single client, the thread that learns that a write is committed can
+//! therefore reply without waking another thread.
 //!
 //! Every Raft request can also be sent as a single HTTP request, for example with curl. The HTTP
 //! response then waits for the answer of the core (`pending_responses.rs`).

@@ -35,10 +35,10 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams that fail sooner than this count as a failed attempt, so the next attempt is delayed by
 /// a backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Bytes of control messages that may be queued.
+/// The maximum total size of the queued control messages.
 const QUEUED_CONTROL_BYTES_MAX: u64 = 64 << 10;
-/// Bytes of appends that may be queued; an empty queue accepts one message of any size. The core
-/// keeps far fewer bytes unacknowledged, so this limit is rarely reached.
+/// The maximum total size of the queued appends. An empty queue accepts one message of any size.
+/// The core keeps far fewer bytes unacknowledged, so this limit is rarely reached.
 const QUEUED_LOG_BYTES_MAX: u64 = 128 << 20;
 /// The largest answer that is accepted. Answers are small.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -234,8 +234,9 @@ async fn answer_overdue(shared: &Shared, peer: &Peer) {
             return;
         }
         if lost_at == Time::NEVER {
-            // Every request is answered, so the peer works. A probe (a test connection, see
-            // `shared.rs`) may have marked it unreachable while these streams were being opened.
+            // No answer is outstanding, so mark the peer as reachable. A probe (a test connection,
+            // see `shared.rs`) may have marked it unreachable while these streams were being
+            // opened.
             peer.reachability.succeeded();
         }
         // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue

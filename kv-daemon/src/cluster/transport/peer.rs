@@ -22,19 +22,18 @@ use crate::cluster::transport::stream_io::MessageWriter;
 pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) reachability: Reachability,
-    /// Set if the peer was found at a new address: (its address in the membership, the new
-    /// address).
+    /// `(address in the membership, new address)`, if the peer was found at a new address.
     pub(super) moved: Mutex<Option<(String, String)>>,
-    /// The streams that this node opens: for its requests, and the peer's answers to them.
+    /// The streams that this node opens. They carry its requests and the peer's answers.
     pub(super) streams: OpenedStreams,
-    /// For each kind, the writer of the newest stream that the peer has opened: for this node's
-    /// answers.
+    /// Where this node writes its answers: for each `StreamKind`, the newest stream that the peer
+    /// has opened.
     answer_writers: Mutex<[Option<Arc<MessageWriter>>; 2]>,
     /// The newest log stream that the peer has opened.
     pub(super) log_stream: Mutex<Weak<LogStream>>,
     /// Counts how often the streams with this peer were replaced because it had stopped answering.
     /// The connections for snapshots and forwarded requests may then still be stuck in TCP's
-    /// retransmission backoff, so their tasks watch this counter and close them.
+    /// retransmission backoff, so their tasks watch this counter and close a stuck connection.
     pub(super) reconnects: watch::Sender<u64>,
     /// Counts the large messages that the peer has sent as single HTTP requests. A new message
     /// cancels an older message that is still being received or answered.
@@ -51,7 +50,7 @@ pub(super) struct Peer {
     pub(super) dropped: AtomicU64,
 }
 
-/// The tasks that send to a peer. Each is started when there is first something for it to send.
+/// The tasks that send to a peer. Each starts the first time it has something to send.
 #[derive(Clone, Copy)]
 pub(super) enum PeerTask {
     Streams,
@@ -77,7 +76,7 @@ pub struct PeerStats {
     pub up: Option<bool>,
     /// Why the latest attempt failed, if it did.
     pub failure: Option<String>,
-    /// The peer's own explanation why it refuses messages of this node.
+    /// The reason that the peer gave for refusing this node's messages.
     pub problem: Option<String>,
 }
 

@@ -1,6 +1,6 @@
 //! The transport as the rest of the daemon uses it: [`Peers`] forwards requests and reports on
 //! connections, [`PeersTransport`] takes the core's messages, [`Core`] receives the Raft messages
-//! of peers, and [`Service`] their forwarded requests.
+//! of peers, and [`Service`] receives the requests that peers forward.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -145,8 +145,8 @@ impl Transport for PeersTransport {
     }
 }
 
-/// Identifies the stream that carries a message: its receiver, its kind, and whether the peer has
-/// opened it (for answers) or this node (for requests).
+/// Identifies the stream that carries a message: (receiver, stream kind, is an answer). Answers go
+/// on the stream that the peer opened, requests on the one that this node opened.
 fn stream_of(message: &Message) -> (NodeId, Option<StreamKind>, bool) {
     (message.to, StreamKind::of(&message.body), message.body.is_reply())
 }

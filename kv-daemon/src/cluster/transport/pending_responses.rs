@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::cluster::transport::shared::lock;
 
-/// Responses that may wait at the same time, for all peers together.
+/// How many HTTP handlers may wait at the same time, across all peers.
 const WAITING_MAX: usize = 1024;
 
 /// The waiting responses, by the sender and the id of the request.

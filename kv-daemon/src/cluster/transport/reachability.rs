@@ -20,9 +20,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// How many "not ready" answers in a row are tolerated before a warning is logged. A node that
 /// joins the cluster needs a moment.
 const NOT_READY_MAX: u32 = 5;
-/// The wait after the peer has refused this node. It must be shorter than `--form-after`, which is
-/// how long a peer that has lost its disk waits to hear from its former cluster before forming a
-/// new cluster.
+/// How long to wait after the peer has refused this node. It must be shorter than `--form-after`: a
+/// peer that has lost its disk forms a new cluster unless it hears from its former cluster within
+/// that time.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
 
 /// What is known about the connections to one peer.
@@ -47,11 +47,11 @@ struct State {
     refusal: Option<String>,
     /// Whether any attempt has succeeded.
     has_connected: bool,
-    /// Whether anything was received from the peer since a probe last found that its process had
-    /// ended. A probe is a test connection, made after a connection broke.
+    /// Whether the peer has sent anything since a probe last found it dead. A probe is a test
+    /// connection that checks whether the peer's process still runs.
     has_received: bool,
     is_probing: bool,
-    /// The state of the random numbers that spread retries.
+    /// The state of the random number generator for the retry jitter.
     jitter: u64,
 }
 
@@ -146,7 +146,8 @@ impl Reachability {
         self.failed_attempt(error, 0);
     }
 
-    /// The peer runs, but does not take messages yet, or any more.
+    /// The peer is running but does not accept messages, because it is still joining or is
+    /// stopping.
     pub(super) fn not_ready(&self, why: &str) {
         self.failed_attempt(why, NOT_READY_MAX);
     }
@@ -184,9 +185,9 @@ impl Reachability {
         state.retry_at = Some(Instant::now() + REFUSED_BACKOFF);
     }
 
-    /// Call this when a connection broke. Returns whether the caller must now find out if the
-    /// peer's process has ended. This is not needed while another probe runs, or if nothing was
-    /// received from the peer since a probe found that its process had ended.
+    /// Call this when a connection broke. Returns whether the caller must now probe the peer. No
+    /// probe is needed while another one runs, or if the peer has sent nothing since a probe found
+    /// it dead.
     pub(super) fn begin_probe(&self) -> bool {
         let mut state = lock(&self.state);
         let is_needed = state.has_received && !state.is_probing;

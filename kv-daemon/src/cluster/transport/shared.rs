@@ -21,7 +21,7 @@ use crate::cluster::transport::peers::{Core, Service};
 use crate::cluster::transport::pending_responses::PendingResponses;
 use crate::cluster::transport::{forwarding, opened_streams, snapshots};
 
-/// The maximum number of nodes that are remembered. A cluster has fewer members, but removed
+/// The maximum number of peers for which state is kept. A cluster has fewer members, but removed
 /// members count too until this node restarts.
 const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
@@ -41,7 +41,8 @@ pub(super) struct Shared {
     pub(super) stopping: watch::Sender<bool>,
 }
 
-/// Locks a mutex of this transport. It cannot be poisoned, since no code panics while it holds one.
+/// Locks a mutex of this transport. It cannot be poisoned, since no code panics while holding such
+/// a lock.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no code panics while it holds this lock")
 }
@@ -182,8 +183,8 @@ impl Shared {
     }
 }
 
-/// Finds out whether the peer's process is gone, by connecting to its addresses. A dying process
-/// may still accept connections for a moment after its existing connections broke, so a successful
+/// Finds out whether the peer's process is gone, by trying to connect to it. A dying process may
+/// still accept connections for a moment after its existing connections broke, so a successful
 /// connect is repeated after a pause.
 async fn probe(shared: Arc<Shared>, peer: Arc<Peer>) {
     const PAUSES: [Duration; 4] = [

@@ -47,8 +47,8 @@ pub(super) struct UpgradedStream {
 enum MovableStream {
     /// Not registered with any runtime.
     Plain(std::net::TcpStream),
-    /// Stays registered with the runtime that has accepted or opened it. That runtime wakes the
-    /// task that uses the stream, even if the task runs elsewhere.
+    /// A TLS stream stays registered with the runtime that accepted or opened it. That runtime
+    /// wakes the task that uses the stream, even if the task runs elsewhere.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -154,8 +154,8 @@ impl MessageWriter {
             return;
         };
         if state.outgoing.waiting_bytes() <= DIRECT_WRITE_BYTES_MAX {
-            // If the socket is full, it wakes the writing task once there is room again. Errors are
-            // left to that task too.
+            // Poll with the writing task's waker, so that a full socket wakes that task when it has
+            // room again. Errors are left to that task too.
             let written = self.poll_write(&mut state, &mut Context::from_waker(&waker));
             if !matches!(written, Poll::Ready(Err(_))) {
                 return;
@@ -395,8 +395,8 @@ mod tests {
         connected
     }
 
-    /// Tasks of an old connection are cancelled on another runtime, so they can end after the next
-    /// connection has been opened.
+    /// The task of an old connection is cancelled asynchronously on another runtime, so it can end
+    /// after the next connection has been opened.
     #[tokio::test]
     async fn a_connection_that_ends_late_leaves_the_next_one_open() {
         let writer = writer();

@@ -68,7 +68,7 @@ pub struct Context {
     pub allowance: Arc<Allowance>,
     /// The token, as the client has sent it.
     pub authorization: Option<HeaderValue>,
-    /// What the client may do; `None`: everything.
+    /// The client's permissions; `None` if it may do everything.
     access: Option<Arc<Access>>,
     caller: Caller,
     /// Whether the client wants the call to end if this node has no leader.
@@ -156,13 +156,13 @@ impl Context {
         answer.await.map_err(of_failure)
     }
 
-    /// Returns a read-only snapshot of the store, as fresh as `level` requires. The calling handler
-    /// must check which keys the client may see.
+    /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling
+    /// handler must check which keys the client may see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
         self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(of_failure)
     }
 
-    /// Refuses keys that the client may not use, and a range that can have keys of several
+    /// Fails if the client may not use `range`, or if the range may contain keys of several
     /// clusters.
     pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Status> {
         if let Some(access) = &self.access {

@@ -26,8 +26,8 @@ pub fn keys(start: &Bytes, end: &Bytes) -> Result<Keys, Status> {
     if start.is_empty() || end.is_empty() {
         return key(start).map(Keys::One);
     }
-    // No key is longer than `KEY_BYTES_MAX`, so truncating a bound one byte later keeps the same
-    // keys in the range.
+    // No key is longer than `KEY_BYTES_MAX`, so truncating a bound to `KEY_BYTES_MAX + 1` bytes
+    // does not change which keys are in the range.
     let cut = |bound: &Bytes| bound.slice(..bound.len().min(KEY_BYTES_MAX + 1));
     let end = if end[..] == [0] { Bytes::new() } else { cut(end) };
     Ok(Keys::Range(KeyRange { start: cut(start), end }))

@@ -62,7 +62,7 @@ async fn answer(
     let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };
     let connection = Connection::new(Arc::clone(&shared), caller);
     let context = Context::begin(&connection, method, encoding, headers)?;
-    // base64 needs four bytes for three.
+    // base64 turns every three bytes into four.
     let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
     let body =
         body::read(body, headers, bytes_max, shared.limits.body_timeout, &shared.body_budget)

@@ -42,8 +42,8 @@ pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
             if !is_stream {
                 return call.boxed();
             }
-            // A stream can stay busy for a long time. In a task of its own, it does not use up the
-            // turns that tokio gives to the task of the connection.
+            // A streaming call can stay busy for a long time. It gets its own task, so that it does
+            // not use up the cooperative scheduling budget of the connection's task.
             async move { spawn_on(&Handle::current(), call).await }.boxed()
         })
     })
@@ -97,7 +97,7 @@ struct GrpcStream<'a> {
     buffer: BytesMut,
     /// When the call began to wait for the rest of the next request.
     begun: Option<Instant>,
-    /// Covers `buffer`, or the request that was last taken from it.
+    /// The memory reservation for `buffer`, or for the request that was last taken from it.
     request_memory: Reservation,
     responses: &'a mut Responses,
 }
@@ -107,7 +107,7 @@ impl GrpcStream<'_> {
     async fn fill(&mut self) -> Result<bool, Status> {
         let piece = match self.requests.data().now_or_never() {
             Some(piece) => piece,
-            // A stream may pause between two requests for any time.
+            // A streaming call may pause indefinitely between two requests.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
                 // Releasing memory cannot fail.
                 let _ = self.request_memory.resize(0);
@@ -159,7 +159,7 @@ impl Transport for GrpcStream<'_> {
     }
 
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>> {
-        // The common case needs no future of its own: a response for which the client has room.
+        // Fast path: if the response fits into the client's flow-control window, send it at once.
         if let Ok(body) = self.responses.body() {
             body.reserve_capacity(response.len());
             if response.len() <= body.capacity() {
@@ -214,7 +214,8 @@ impl Responses {
         Ok(())
     }
 
-    /// Sends the status. That only fails if the client has left.
+    /// Sends the call's final status. Errors are ignored, because they only mean that the client
+    /// has disconnected.
     fn finish(mut self, result: Result<(), Status>) {
         if let Some(mut body) = self.body {
             let mut trailers = HeaderMap::new();

@@ -32,21 +32,21 @@ pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<Range
     Ok(convert::get_response(context.header_at(revision), request.key, record))
 }
 
-/// Runs a range query on a read-only snapshot of the store, so the size limits of a transaction do
-/// not apply.
+/// Runs a range query on a view (a read-only clone) of the store, so the size limits of a
+/// transaction do not apply.
 async fn query(
     context: Arc<Context>,
     request: RangeRequest,
     level: ReadLevel,
 ) -> Result<RangeResponse, Status> {
     let query = convert::query(&request)?;
-    // Only wait until the store is fresh enough. A view would keep overwritten values in memory
-    // while this call waits for its turn, so the view is taken after that.
+    // Wait until the store is fresh enough, but discard the view. Holding it while this call waits
+    // for its turn in the background would keep overwritten values in memory.
     context.view(level).await?;
     let (store, call) = (context.serving()?.store.clone(), Arc::clone(&context));
     let read = async move {
         let store = store.view();
-        // These checks follow the view, because tokens and the shard map may change during the wait.
+        // Check access only now, because tokens and the shard map may have changed during the wait.
         call.check()?;
         call.check_range_access(&query.range)?;
         let is_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));

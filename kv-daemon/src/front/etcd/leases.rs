@@ -20,12 +20,12 @@ use kv_proto::{
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS};
 
-/// How many leases of one stream are renewed at a time. These renewals share the round of
-/// heartbeats that confirms the leader.
+/// How many leases of one stream are renewed at a time. These renewals share one round of
+/// heartbeats to confirm the leader.
 const RENEWALS_MAX: usize = 64;
 /// The approximate memory of a renewal in progress.
 const RENEWAL_BYTES: usize = 2 << 10;
-/// How often a stream without requests checks whether it has to end.
+/// How often an idle stream checks whether it must end, for example because the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn grant(

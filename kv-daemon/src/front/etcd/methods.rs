@@ -13,14 +13,15 @@ use kv_client::token::Credentials;
 use kv_proto::status::{Code, Status};
 use kv_proto::{AuthenticateRequest, AuthenticateResponse};
 
-/// The longest request with values. This is the most that etcd recommends; its default is 1.5 MiB.
+/// The maximum size of a `KV` request, which may carry values. It is the highest limit that etcd
+/// recommends; etcd's default is 1.5 MiB.
 const KV_REQUEST_BYTES_MAX: usize = 10 << 20;
 const OTHER_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 type Handler = for<'a> fn(Call<'a>) -> BoxFuture<'a, Result<(), Status>>;
 
 pub struct Method {
-    /// The service and the method of `etcd.proto`.
+    /// `Service/Method`, as named in `etcd.proto`.
     pub name: &'static str,
     /// The path for JSON, after `/v3/`.
     path: &'static str,

@@ -25,7 +25,8 @@ use kv_service::request::{Answer, Expiry, Listed, OperationResult, Record};
 use kv_service::store::command::{Command, Compare, DEPTH_MAX, Field, Operation, Relation, Test};
 use kv_service::store::query::Query;
 
-/// The approximate memory of a compare or an operation, summed over all its representations.
+/// The approximate memory that one compare or operation needs, counting all the forms that it is
+/// converted to.
 const OPERATION_BYTES: usize = 512;
 
 /// Which store results make up the response to one etcd operation.
@@ -53,7 +54,7 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translated.await?;
-    // A read-only transaction runs on the calling thread, so move it to the background.
+    // A read-only transaction would run on the calling thread, so move it to the background.
     let (this, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
     let executed = context.in_background_if(is_slow, async move {
         let Answer::Transaction(result) = this.ask(request).await? else { return Err(internal()) };

@@ -10,7 +10,8 @@ use super::keys::SMALL_VALUE_BYTES_MAX;
 use super::request::{Refused, RequestContext, bad_param, parse_json};
 use crate::connection::body::{Body, BodyFault};
 
-/// Reads the body `{"key","value"}`, and replaces its bytes by the decoded value.
+/// Reads a JSON body with the fields `value` and, optionally, `key`. The returned `Body` holds the
+/// decoded value instead of the JSON.
 pub async fn read_value(context: &mut RequestContext<'_>, key: &Bytes) -> Result<Body, Refused> {
     let bytes_max = context.node.value_bytes_max;
     // A value grows by a third in base64, and the body may also contain the key.

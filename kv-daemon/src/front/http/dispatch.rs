@@ -65,8 +65,8 @@ async fn answer<'a>(
         Err(refused) => Err(refused),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
-        // Tell the client whether a failed write was applied. Unless it is an internal error, a
-        // problem without an outcome arose before the write was proposed.
+        // Tell the client whether a failed write was applied. If the problem has no outcome yet, it
+        // arose before the write was proposed. Only after an internal error is the outcome unknown.
         let may_write = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
         if may_write && found.is_some_and(|(route, _)| route.accesses_keys) {
             let is_bug = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
@@ -74,7 +74,8 @@ async fn answer<'a>(
             problem.outcome.get_or_insert(outcome);
         }
         let mut response = problem.into_response(&ProblemContext::of(&api.shared.node), pretty);
-        // A script asks its user for the token itself, so the browser must not open its own dialog.
+        // `x-requested-with` marks a request from a script in a web page. The script prompts for
+        // the token itself, so the browser must not open its login dialog.
         if response.status() == StatusCode::UNAUTHORIZED && headers.contains_key("x-requested-with")
         {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -105,8 +106,9 @@ struct IncomingRequest<'a> {
     start: Instant,
 }
 
-/// Calls the handler of a request, or refuses the request if there is none. Sets `pretty` and, if
-/// the request needs a token, `client`: [`answer`] uses them even if the request fails.
+/// Calls the handler of a request, or refuses the request if there is none. `pretty` and `client`
+/// are out-parameters, because [`answer`] needs them even if the request fails. `client` is set
+/// only if the request needs a token.
 fn dispatch<'a>(
     api: &'a Arc<HttpApi>,
     method: &Method,

@@ -39,7 +39,7 @@ static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
-/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or asks below `/api/v1`.
+/// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or uses the `/api/v1` prefix.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let level = read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
@@ -115,8 +115,8 @@ pub fn ask_in_background(
     context.api.shared.in_background(async move { node.ask(request, deadline, origin).await })
 }
 
-/// `PUT /kv/{key}`: the body is the value, whatever its content type. Below `/api/v1`, the body is
-/// JSON that contains the value.
+/// `PUT /kv/{key}`: the body is the value, whatever its content type. With the `/api/v1` prefix,
+/// the body is JSON that contains the value.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let key = context.key()?;
     context.check_key_access(&key, Role::Write)?;
@@ -126,7 +126,8 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     };
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
-    // Both cases share one `await`. With two, `condition` would make the whole future larger.
+    // Both cases share one `await`, because with two, holding `condition` across them would make
+    // this function's future larger.
     let read = match context.encoding {
         ValueEncoding::Text => Either::Left(context.body(context.node.value_bytes_max)),
         ValueEncoding::Base64 => Either::Right(Box::pin(api_v1::read_value(&mut context, &key))),
@@ -202,7 +203,7 @@ fn expiry(context: &mut RequestContext<'_>) -> Result<Expiry, Refused> {
     }
 }
 
-/// Reads a time to live, in milliseconds.
+/// Parses a time to live such as `30s`, and returns it in milliseconds.
 pub fn parse_ttl(text: &str) -> Result<u64, Refused> {
     let ttl = parse_duration(text).map_err(BadParam)?;
     let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ttl_ms| TTL_MS.contains(ttl_ms));
@@ -263,7 +264,8 @@ async fn write_by_transaction(
     };
     body.insert("revision".to_owned(), json!(revision));
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    // A client that asks for the previous record needs the body, whatever it prefers.
+    // A client that asks for the previous record needs the body, so `Prefer: return=minimal` is
+    // ignored.
     let minimal = minimal_response(&context).filter(|_| !with_previous);
     let mut response = minimal.unwrap_or_else(|| reply::json(status, &body, context.pretty));
     if matches!(request, Request::Put { .. }) {
@@ -327,7 +329,8 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
     }
 }
 
-/// The response without a body to a successful write, if the client prefers that.
+/// The empty 204 response to a successful write; `None` unless the client sent
+/// `Prefer: return=minimal`.
 fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
     if context.has_no_optional_headers || !prefers(context.headers, "return=minimal") {
         return None;

@@ -33,7 +33,7 @@ static LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 /// How many NDJSON lines are produced before yielding to other tasks.
 const LINES_PER_STEP: u32 = 1000;
 
-/// `GET /kv`: a page of the keys in order, of this cluster or, with `?scatter`, of all clusters.
+/// `GET /kv`: one page of this cluster's keys, in order. With `?scatter`, it covers all clusters.
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let level = read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
@@ -157,8 +157,8 @@ async fn lines(
     Ok(response)
 }
 
-/// `DELETE /kv?prefix=`: deletes the keys of a range, of this cluster or, with `?scatter`, of all
-/// clusters.
+/// `DELETE /kv?prefix=`: deletes a range of keys in this cluster. With `?scatter`, it deletes the
+/// range in all clusters.
 pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let range = key_range(&mut context)?;
     let all_keys = context.params.take_flag("all")?;

@@ -154,8 +154,9 @@ async fn update_member(
     response_to_change(node, serving, id, wait.then_some(deadline), pretty).await
 }
 
-/// `DELETE /cluster/nodes/{id}`: removes a member. Answers 204 when it is removed, or was not a
-/// member (with `?existing`: 404), and 202 if that takes longer than the timeout of the request.
+/// `DELETE /cluster/nodes/{id}`: removes a member. Answers 204 once it is removed, or 202 if the
+/// removal is still in progress when the request times out. If there is no such member, answers
+/// 204, or 404 with `?existing`.
 pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let (must_exist, hops) = take_flag_and_hops(&mut context, "existing")?;
     let serving = context.serving_for_change()?;
@@ -192,8 +193,9 @@ pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
-/// `POST /cluster/leader` with `{"id": "node2"}`, or without a body for the most up-to-date
-/// follower. Answers when that node leads, with its name and whether leadership has changed.
+/// `POST /cluster/leader`: transfers leadership to the node named in the body (`{"id": "node2"}`).
+/// Without a body, the most up-to-date follower is chosen. Answers once that node leads, with its
+/// name and whether the leader has changed.
 pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let hops = context.origin()?.hops;
@@ -267,7 +269,7 @@ async fn hello_at(address: &str, tls: Option<&ClientTls>) -> Result<Hello, Refus
     })
 }
 
-/// Returns whether this flag is set, and how often the request was forwarded.
+/// Returns whether this flag is set, and how many times the request has been forwarded.
 fn take_flag_and_hops(context: &mut RequestContext<'_>, flag: &str) -> Result<(bool, u8), Refused> {
     let is_set = context.params.take_flag(flag)?;
     context.refuse_more_params_or_conditions()?;
@@ -283,7 +285,8 @@ async fn json_body<T: DeserializeOwned>(
     Ok((parse_json(&bytes, example)?, bytes))
 }
 
-/// Waits until enough of the remaining voters have answered the leader since this request came.
+/// Checks that the cluster keeps a majority without `leaving`: waits until enough of the remaining
+/// voters have answered the leader since this request arrived.
 async fn check_majority_without(
     serving: &Serving,
     leaving: NodeId,
@@ -357,9 +360,9 @@ async fn change(
     })
 }
 
-/// The response to a change: the member, with 200 if it has its final role, otherwise 202. Waits
-/// for the final role until `wait_until`, unless the member can get that role only after another
-/// node has been added.
+/// Waits until the member has its final role (voter or read replica), at most until `wait_until`.
+/// Does not wait if the member can get that role only after another node has been added. Responds
+/// with the member: 200 if it has its final role, otherwise 202.
 async fn response_to_change(
     node: &KvNode,
     serving: &Serving,

@@ -106,8 +106,8 @@ pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refuse
 fn document() -> Value {
     let mut paths: Map<String, Value> =
         ROUTES.iter().map(|route| (route.path.to_owned(), path_item(route))).collect();
-    // Move these requests to their real paths. The route table cannot express a path that continues
-    // after its variable, as `/leases/{id}/keepalive` does.
+    // Move these requests to their real paths. The route table lists them under the parent path,
+    // because it cannot express a suffix after a variable, as in `/leases/{id}/keepalive`.
     for (path, action) in [("/leases/{id}", "keepalive"), ("/cluster/nodes/{id}", "promote")] {
         if let Some(post) = paths.get_mut(path).and_then(|it| it.as_object_mut()?.remove("post")) {
             paths.insert(format!("{path}/{action}"), json!({ "post": post }));

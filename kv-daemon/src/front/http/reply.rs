@@ -33,11 +33,12 @@ pub type Response = warp::reply::Response;
 #[derive(Debug)]
 pub struct Problem {
     pub status: StatusCode,
-    /// The part of `type` after `urn:kv:`, for programs. It does not change between versions.
+    /// The machine-readable error code: the part of `type` after `urn:kv:`. It does not change
+    /// between versions.
     pub kind: &'static str,
-    /// A description of the kind, for people.
+    /// A human-readable description of `kind`.
     pub title: &'static str,
-    /// What to do next, for people.
+    /// Human-readable advice on what to do next.
     pub detail: String,
     /// For writes: whether the store may have changed.
     pub outcome: Option<Outcome>,
@@ -49,7 +50,7 @@ pub struct Problem {
     pub current: Option<u64>,
     /// The revision of the store at which the request failed, if known.
     pub revision: Option<u64>,
-    /// Additional fields of the body, for programs.
+    /// Additional machine-readable fields of the body.
     pub more: Option<Value>,
 }
 

@@ -74,7 +74,8 @@ pub struct RequestContext<'a> {
 
 impl HttpApi {
     pub fn new(shared: Arc<Shared>, has_ui: bool) -> HttpApi {
-        // A name is made of letters, digits, dots, dashes and underscores (`config`).
+        // Node names are valid header values: `config.rs` allows only letters, digits, dots, dashes
+        // and underscores.
         let served_by =
             HeaderValue::from_str(&shared.node.me.name).unwrap_or(HeaderValue::from_static("?"));
         let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));

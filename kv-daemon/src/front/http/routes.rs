@@ -1,6 +1,6 @@
-//! The table of all endpoints. Dispatch, `Allow`, the labels of metrics, `GET /openapi.json` and
-//! the page at `GET /` use it, so a new endpoint needs an entry here, a handler, and its parameters
-//! in `openapi`.
+//! The table of all endpoints. It drives dispatch, the `Allow` header, metric labels,
+//! `GET /openapi.json` and the page at `GET /`. To add an endpoint, write a handler, add an entry
+//! here, and list its parameters in `openapi.rs`.
 
 use std::fmt::Write as _;
 use std::future::Future;

@@ -17,7 +17,7 @@ pub async fn page(context: RequestContext<'_>) -> Result<Response, Refused> {
 
 pub async fn file(context: RequestContext<'_>) -> Result<Response, Refused> {
     if context.path_param.is_empty() {
-        // The page uses relative URLs, which are wrong below `/ui/`.
+        // The page uses relative URLs, which would resolve incorrectly from `/ui/`.
         let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
         response.headers_mut().insert(LOCATION, HeaderValue::from_static("../ui"));
         return Ok(response);
@@ -33,7 +33,8 @@ fn serve(mut context: RequestContext<'_>, file: Option<web::File>) -> Result<Res
     if !context.api.has_ui {
         return Err(not_found("This node was started with --no-ui."));
     }
-    // Below `/api/v1`, the page would get all values in another form.
+    // The page is not served under `/api/v1`, where values have an encoding that it does not
+    // expect.
     let file = file.filter(|_| matches!(context.encoding, ValueEncoding::Text));
     let file = file.ok_or_else(|| not_found("The web page is at /ui."))?;
     let content_type = HeaderValue::from_static(file.content_type());

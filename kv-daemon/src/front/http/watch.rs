@@ -37,7 +37,7 @@ use kv_service::watch::{Interruption, Watch};
 /// shows whether the connection still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often a watch without events checks its token, and whether to report its progress.
+/// How often an idle watch wakes up to check its token and to see if a `progress` event is due.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest `?wait=`.
@@ -184,7 +184,7 @@ impl Events {
     async fn next(mut self) -> Option<(sse::Event, Option<Events>)> {
         // The connection has taken the previous event, so release that event's memory.
         self.memory = None;
-        // The first message has the position from which a client can continue.
+        // Send a first message at once, so that the client has a position to resume from.
         if !std::mem::replace(&mut self.has_begun, true) && self.ready.is_empty() {
             return Some((self.progress(), Some(self)));
         }
@@ -247,7 +247,7 @@ impl Events {
         sse::Event::default().id(self.position()).event("progress").data(data)
     }
 
-    /// The id after which the watch continues.
+    /// The current position as an event id: a watch resumed with this id misses nothing.
     fn position(&self) -> String {
         let EventId { revision, number } = self.watch.next();
         match number.checked_sub(1) {

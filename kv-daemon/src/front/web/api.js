@@ -1,7 +1,7 @@
 // Sends requests to the node that served the page, with the token of the user.
 //
-// Keys are any bytes. The page holds a key as a string with one character for each byte, so that
-// keys compare as they do in the store.
+// Keys are arbitrary bytes. The page holds a key as a string with one character for each byte, so
+// that keys compare as they do in the store.
 
 /** Sends a request. Throws an error with the fields of the problem if it is refused. */
 export async function request(method, path, options = {}) {
@@ -53,7 +53,7 @@ export function decode(bytes) {
   }
 }
 
-/** A key for people. Invisible characters are escaped, so that they cannot disguise a key. */
+/** Formats a key. Invisible characters are escaped, so that they cannot disguise a key. */
 export function keyText(key) {
   const escaped = bytes => bytes.replace(/[^ -~]/g, byte => `\\x${hex(byte.charCodeAt(0))}`);
   const text = decode(Uint8Array.from(key, byte => byte.charCodeAt(0)));

@@ -1,4 +1,4 @@
-// The Cluster panel: the members, and changes of them. The server decides what is refused, so the
+// The Cluster panel: shows and changes the members. The server decides what is refused, so the
 // refusals are the same as on the command line.
 
 import { send } from "./api.js";
@@ -48,7 +48,7 @@ function drawMember(member) {
       !voter && !becomes && action("Promote", promote)));
 }
 
-/** What a majority is when `change` voters were added, of which `answering` answer. */
+/** Describes the quorum after adding `change` voters, of which `answering` are reachable. */
 function afterwards(change, answering) {
   const { voters, up } = majority();
   if (voters.length === 1 && change === 1) {

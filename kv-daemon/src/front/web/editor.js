@@ -1,5 +1,5 @@
 // Shows and edits one key. Every write names the revision that the user has seen, so it never
-// overwrites the change of somebody else unnoticed.
+// overwrites somebody else's change unnoticed.
 
 import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
 import { button, confirm, duration, el, show, size, table } from "./dom.js";
@@ -28,7 +28,7 @@ function pathOf(key) {
 const fetchValue = (key, rev) => request("GET",
   `${pathOf(key)}?${live.status.leader ? "" : "stale&"}${rev ? `rev=${rev}` : ""}`);
 
-/** A version of a key. `bytes` is null if it is too large, and `text` if it cannot be edited. */
+/** Reads a version of a key. It has no `bytes` if too large, and no `text` if not editable. */
 async function read(key, rev) {
   const response = await fetchValue(key, rev);
   const header = name => Number(response.headers.get(name)?.replace(/\D/g, ""));
@@ -75,7 +75,7 @@ export async function update() {
   const [checked, key] = [current, encodeKey(current.key)];
   const page = await get(`kv?keys&stale&start=${key}&end=${key}%00`).catch(() => null);
   if (checked !== current || current.isBusy || wantedKey !== current.key) return;
-  // This node may be behind the read, or know nothing of a key of another cluster.
+  // A missing key was not deleted if this node lags behind, or if another cluster may own the key.
   const revision = page?.items[0]?.revision ?? 0;
   const isNewer = current.revision < revision
     || (!revision && !page?.cluster && 0 < current.revision && current.revision <= page?.revision);
@@ -85,7 +85,7 @@ export async function update() {
   draw();
 }
 
-/** Runs an action on the open key, and shows why it has failed. */
+/** Runs an action on the open key, and shows the error if it fails. */
 async function act(action) {
   const record = current;
   Object.assign(record, { isBusy: true, message: null });
@@ -127,7 +127,7 @@ async function download({ key }) {
   setTimeout(() => URL.revokeObjectURL(href), 60000);
 }
 
-/** Goes back from version to version, until the key was created or the store has forgotten. */
+/** Reads a page of older versions, back to the key's creation or the start of the history. */
 async function readHistory(record) {
   for (let left = HISTORY_PAGE; left && 1 < oldest(record).version; left--) {
     record.history.push(await read(record.key, oldest(record).revision - 1));

@@ -12,7 +12,7 @@ export const live = {
   /** The newest entries of this node's log, without gaps. */
   entries: [],
   roles: [],
-  /** By node id: each member as it was when its cursors were last known. */
+  /** By node id: each member as it was when its log indexes were last known. */
   lastKnown: new Map(),
 };
 
@@ -45,7 +45,7 @@ export async function follow(changed) {
       for await (const [name, data] of events("events", stop.signal)) {
         clearTimeout(timer);
         timer = stopIfSilent();
-        // Each stream begins with all changes of the role.
+        // A new stream repeats all role changes, so drop the old ones.
         if (roles) [live.roles, roles] = [roles, null];
         handlers[name]?.(data);
         if (name === "status") changed();

@@ -1,4 +1,4 @@
-// The Log panel: the end of each node's log, a write to try, and the elections.
+// The Log panel: the end of each node's log, a test write, and the elections.
 
 import { keyOfItem, keyText, request } from "./api.js";
 import { button, card, clock, duration, el, show, size, sleep, table } from "./dom.js";
@@ -50,7 +50,7 @@ export function update() {
 /** Whether this node's log ends with an entry of the current term. */
 const isInTerm = () => live.entries.at(-1)?.term === live.status.term;
 
-/** The status is a moment newer than the entries, so it may count some that were not sent yet. */
+/** The term of an entry. The status may already count entries that the page has not received. */
 function termAt(index) {
   const isNewer = isInTerm() && live.entries.at(-1).index < index;
   return isNewer ? live.status.term : live.entries.find(entry => entry.index === index)?.term;
@@ -100,7 +100,7 @@ function drawAttempt() {
     `${why}.`, !live.status.leader && !isInLog && " There is no leader to put it into the log.");
 }
 
-/** A bar for each leader and each time without one. Longer times are wider, but not to scale. */
+/** A bar for each period with or without a leader. Longer ones are wider, but not to scale. */
 function drawElections() {
   const periods = live.roles.filter(({ leader, term }, place) => {
     const before = live.roles[place - 1];

@@ -1,5 +1,5 @@
-//! The files of the web page, embedded in the program as they are written. `front::http::ui` serves
-//! them. Begin reading at `main.js`; `docs/web.md` says what the page shows.
+//! The files of the web page, embedded in the program without a build step. `front::http::ui`
+//! serves them. Begin reading at `main.js`; `docs/web.md` says what the page shows.
 
 /// The page loads only its own files and talks only to its own node. Browsers with Trusted Types
 /// also refuse to parse any string as HTML, so no key or value can become a script.

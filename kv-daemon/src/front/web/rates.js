@@ -1,4 +1,4 @@
-// The Rates panel. The page reads `GET /metrics` while it is open, and keeps ten minutes.
+// The Rates panel. The page reads `GET /metrics` while it is open, and keeps ten minutes of data.
 
 import { request } from "./api.js";
 import { card, duration, el, number, show, size, sleep, sum } from "./dom.js";

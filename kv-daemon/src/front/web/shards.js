@@ -33,7 +33,7 @@ export async function update() {
       map = await get("carp");
       drawSlots();
     }
-    // That request asks every cluster, so it is sent only while there is something to see.
+    // `GET /carp/moves` queries every cluster, so it is sent only while slots have to move.
     if (map.slot_targets) {
       samples = [...samples, { ...await get("carp/moves"), at: Date.now() }].slice(-SAMPLES_MAX);
     } else samples = [];

@@ -1,6 +1,6 @@
-//! Measures how a fourth cluster is added to three that have data, while clients write through the
-//! client library. It prints how long that takes, and what the clients notice. It checks only that
-//! no write fails and no key is lost.
+//! Measures adding a fourth cluster to three that hold data, while clients write through the client
+//! library. It prints how long that takes, and what the clients notice. It checks only that no
+//! write fails and no key is lost.
 //!
 //! `MOVE_KEYS=1000000 cargo test --release -p kv-daemon --test integration carp_rebalance --
 //! --nocapture` runs it with a million keys of 256 bytes. The environment variables are:
@@ -117,7 +117,8 @@ fn fill(array: &Array, keys: usize) {
     let filled =
         array.kv(&[&["bench", "--read-ratio", "1", "--seconds", "0.5"], &size_args[..]].concat());
     assert!(filled.code == Some(0) && !filled.err.contains("failed"), "{filled:?}");
-    // The keys have made snapshots due. They must not slow down the writes of the baseline.
+    // Writing the keys has triggered snapshots. Wait for them, so that they do not slow down the
+    // baseline measurement.
     for port in array.clusters.iter().flat_map(Cluster::ports) {
         wait_until("no snapshot is being written", || {
             let request = Request::post("/cluster/snapshot?timeout=60s", b"");
@@ -204,7 +205,7 @@ fn quantile(sorted: &[Duration], share: f64) -> Duration {
     sorted.get(at).or(sorted.last()).copied().unwrap_or_default()
 }
 
-/// Lets a command of `kv carp` draw its chart of a map.
+/// Runs a `kv carp` command with `--svg` to draw a chart of `map`.
 fn draw_with_kv(array: &Array, map: &ShardMap, command: &[&str], chart: &Path) {
     let file = array.path("drawn.json");
     fs::write(&file, map.to_json()).unwrap();

@@ -43,7 +43,8 @@ struct Shared {
 impl Writers {
     /// Starts to write the first `keys` keys of `kv bench`. `planned` says which of them will move.
     pub fn start(array: &Array, planned: &ShardMap, keys: usize) -> Writers {
-        // The clusters have no room to keep the answers to so many writes.
+        // Do not repeat writes: the clusters have no room to keep so many answers for
+        // deduplication.
         let settings = Settings { repeat_writes: false, ..array.client.settings().clone() };
         let shared = Arc::new(Shared {
             client: Client::new(settings),

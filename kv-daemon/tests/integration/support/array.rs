@@ -1,4 +1,5 @@
-//! Runs several clusters that share a shard map, and further ones that can be added to it.
+//! Runs several clusters that share a shard map, and spare clusters that can be added to it.
+//! Together they are called an array, as in CARP (Cache Array Routing Protocol).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +21,7 @@ pub const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Running clusters, and a client for them.
 pub struct Array {
-    /// For the client library. It is dropped first, which ends all tasks of the test.
+    /// The runtime of the client library. It is dropped first, which ends all tasks of the test.
     pub runtime: Runtime,
     pub client: Client,
     pub clusters: Vec<Cluster>,
@@ -30,11 +31,11 @@ pub struct Array {
 pub struct Shape {
     /// The number of clusters in the first shard map. With 0, there is no map.
     pub members: usize,
-    /// The number of further clusters, which are started without a map. Unless it is the first
-    /// cluster, such a cluster has no name either.
+    /// The number of spare clusters, which start without a map. They also start without
+    /// `--cluster-name`, except for the cluster at index 0.
     pub spares: usize,
     pub nodes_per_cluster: usize,
-    /// The map has two to the power of this many slots. Up to 256 slots move together.
+    /// The map has `2^slot_bits` slots. Up to 256 slots move together.
     pub slot_bits: u8,
 }
 
@@ -98,7 +99,8 @@ impl Array {
         Member::new(id(NAMES[cluster]), urls.collect())
     }
 
-    /// A client with its own copy of the shard map, which is given the nodes of the first cluster.
+    /// A new client with its own copy of the shard map. At first it knows only the nodes of the
+    /// first cluster.
     pub fn new_client(&self) -> Client {
         new_client(&self.clusters[0].ports())
     }
@@ -108,7 +110,7 @@ impl Array {
         kv(&[&["-p", &self.port(0).to_string()], args].concat())
     }
 
-    /// Sets each key to its own name, repeated to this length.
+    /// Writes each key. Its value is the key itself, repeated to fill `value_bytes` bytes.
     pub fn write_keys(&self, keys: &[String], value_bytes: usize) {
         let put = async |key: &String| {
             let value: Vec<u8> = key.bytes().cycle().take(value_bytes).collect();
@@ -123,7 +125,8 @@ impl Array {
         wait_for("a shard map", || self.runtime.block_on(self.client.shard_map()).ok()?)
     }
 
-    /// The map that a change would give at once, with the new targets and the old owners.
+    /// The map as it would be right after `change`: the slots have their new targets, but have not
+    /// moved yet.
     pub fn map_after(&self, change: Change) -> ShardMap {
         let mut map = self.shard_map();
         map.start_plan(&map.plan(change).unwrap()).unwrap();

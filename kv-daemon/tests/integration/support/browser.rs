@@ -23,7 +23,7 @@ const FLAGS: &str = "--headless --remote-debugging-pipe --no-first-run --no-star
     --disable-gpu --disable-background-networking --disable-component-update --disable-sync \
     --disable-extensions --disable-dev-shm-usage --disable-lcd-text --hide-scrollbars";
 
-/// The pause between two looks at a page.
+/// How often a page is polled while waiting.
 const LOOK_INTERVAL: Duration = Duration::from_millis(40);
 
 /// A running Chromium. It ends on drop.
@@ -103,7 +103,7 @@ impl Browser {
     }
 
     /// Fails if a console has an error or a warning. Chromium reports every refused request as an
-    /// error, so `expected` lists parts of those messages that the test has provoked.
+    /// error, so network errors that contain one of the `expected` strings are ignored.
     pub fn assert_clean_console(&self, expected: &[&str]) {
         self.call(&Value::Null, "Browser.getVersion", json!({}));
         let mut lines = self.console.take();
@@ -203,7 +203,8 @@ impl Tab<'_> {
     }
 
     /// Clicks the first element that matches the selector and shows this text, once it is enabled.
-    /// If the page moves it away before the click arrives, that click is swallowed and repeated.
+    /// If the element moves before the click arrives, the stray click is suppressed and the click
+    /// is retried.
     pub fn click(&self, selector: &str, text: &str) {
         let aim = format!(
             "(target => {{

@@ -1,7 +1,7 @@
 //! Clients that read and write the same keys through the client library as fast as they can, while
 //! a test moves slots. Unlike in `load`, no request may fail.
 //!
-//! Each cluster counts its own revisions, and a key changes its cluster. So each key has a history
+//! Each cluster counts its own revisions, and keys move between clusters. So each key has a history
 //! of its own, which is checked as if it were a store with only this key.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -44,7 +44,7 @@ pub fn key(number: usize) -> String {
 }
 
 impl ClientLoad {
-    /// Starts this many clients. Each two of them share a copy of the shard map.
+    /// Starts this many clients. Each pair of clients shares one copy of the shard map.
     pub fn start(array: &Array, clients: usize) -> ClientLoad {
         let shared = Arc::new(Shared {
             origin: Instant::now(),

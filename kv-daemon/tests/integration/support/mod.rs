@@ -7,7 +7,7 @@
 //! | `daemon`, `cluster` | processes of `kv-daemon`, and several of them that form a cluster |
 //! | `members` | adding and removing the members of such a cluster |
 //! | `load` | clients that read and write while nodes fail, and the check of all their answers |
-//! | `array`, `client_load` | clusters that share a shard map, and such a load while slots move |
+//! | `array`, `client_load` | clusters that share a shard map, and clients that test them |
 //! | `kv`, `fake_server` | runs of the program `kv`, and a server with scripted answers for it |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |

@@ -21,7 +21,7 @@ const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The result of a request, from the thread that has sent it.
+/// The result of a request, reported by the thread that sent it.
 enum Answered {
     Hello(u64, Result<Hello, String>),
     Admission(Result<(), String>),

@@ -56,14 +56,14 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// waits `CHANGE_ANSWER_TIMEOUT` for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The minimum timeout for forwarding a batch to the leader. The timeout is two election timeouts
-/// or this minimum, whichever is longer, plus one second per MiB. By then a hung leader has been
-/// replaced.
+/// Forwarding a batch to the leader times out after two election timeouts, but no sooner than this.
+/// One second is added per MiB. By then a hung leader has been replaced.
 const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The size limit for an answer from another node. Our own answers may quote its error texts, and
-/// are limited in size too. The answer to a full batch needs less than a fifth of this limit.
+/// The size limit for an answer from another node. It also keeps our own answers small, since they
+/// may quote that node's error texts. The answer to a full batch of commands needs less than a
+/// fifth of this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// How often the status is checked while a change of the membership is awaited.
+/// How often to poll the status while waiting for a membership change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A node and its transport, from before it has a cluster until it stops.
@@ -73,7 +73,7 @@ struct MemberNode<S: StateMachine, T> {
     /// The addresses of the other nodes, from `MemberOptions`.
     peers: Vec<PeerSpec>,
     election_timeout: Duration,
-    /// The clock of `bootstrap`.
+    /// The clock that supplies the time to `bootstrap`.
     clock: Clock,
     /// Set if the data directory belonged to no cluster at startup.
     bootstrap: Option<Mutex<Bootstrap>>,
@@ -84,7 +84,7 @@ struct MemberNode<S: StateMachine, T> {
     found: Mutex<FoundAddresses>,
 }
 
-/// What a [`Node`] needs of its [`MemberNode`], whatever the transport.
+/// The interface through which a [`Node`] uses its [`MemberNode`]. It hides the transport type.
 pub(super) trait RunningMember: Send + Sync {
     /// Asks the leader once to remove a member.
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
@@ -206,7 +206,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
         let mut node = Node::start(opened, state, self.transport.clone())?;
         self.node.get_or_init(|| node.handle());
-        // Weak, because the member has a handle of the node.
+        // A weak reference avoids a cycle: the member holds a handle to the node.
         let member = Arc::downgrade(self);
         node.shared.submissions.forward.get_or_init(|| {
             Box::new(move |leader, commands| match member.upgrade() {
@@ -263,7 +263,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
     }
 
-    /// Asks the node at this address who it is. `expects_member`: our membership lists the address.
+    /// Asks the node at this address who it is. Set `expects_member` if our membership lists the
+    /// address.
     fn hello_at(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),

@@ -12,13 +12,13 @@ use crate::node::{NodeOptions, OpenError};
 /// [`form`](MemberOptions::form) or [`join`](MemberOptions::join); the other fields have defaults.
 #[derive(Clone, Debug)]
 pub struct MemberOptions {
-    /// How a node with a new directory finds its cluster. A node that has data uses the members in
-    /// its log, and these addresses only to look for members that have moved.
+    /// How a node with a new directory finds its cluster. A node that has data takes the members
+    /// from its log. It uses these addresses only to look for members that have moved.
     pub discovery: Discovery,
     /// A human-readable name, used in logs and in the membership: 1 to 63 bytes, different for each
-    /// member, and the same at each start. Default: the node's id. A node that has lost its disk
-    /// *and* its address replaces the member with its name, once that member has been silent for 30
-    /// s.
+    /// member, and the same at each start. Default: the node's id. If a node loses its disk and
+    /// restarts at a *different* address, it replaces the member of the same name once that member
+    /// has been silent for 30 seconds.
     pub name: Option<String>,
     /// How long a node with a new directory tries to form or join a cluster. Default 60 s.
     /// [`Duration::MAX`]: no limit.
@@ -47,11 +47,12 @@ impl MemberOptions {
     /// For the first members of a cluster. Give every node the same list: the addresses of all
     /// first members, including its own. The cluster forms when all have been started once; after
     /// that a majority is enough. A list with only the node's own address forms a cluster of one,
-    /// which others can join. A node whose own address is missing from its list adds it.
+    /// which others can join. If a node's own address is missing from its list, it is added
+    /// automatically.
     ///
     /// After other nodes have joined a cluster of one, add their addresses to the first node's
-    /// list. Without them, if that node loses its disk while the other nodes are down, it cannot
-    /// learn that it had a cluster, and forms a new, empty cluster.
+    /// list. This matters if the first node loses its disk while the others are down. Without their
+    /// addresses it cannot learn that it had a cluster, and would form a new, empty one.
     pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Form(owned(members)))
     }

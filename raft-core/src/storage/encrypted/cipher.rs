@@ -1,5 +1,5 @@
-//! The key of a file, and AES-256-XTS, which encrypts each 512-byte sector independently. Pure
-//! functions that never access a file.
+//! Derives the key of a file, and implements AES-256-XTS, which encrypts each 512-byte sector
+//! independently. Pure functions that never access a file.
 //!
 //! HKDF derives the key of a file from the secret and the salt of the file, so equal sectors in two
 //! files look different. The tweak of a sector is its number in the file.

@@ -11,7 +11,7 @@
 //! The head is a whole page, so page-aligned offsets in the contents are also page-aligned on disk.
 //! The last sector is always stored whole, filled with zeroes, and the length says where the
 //! contents end. If only the used part of that sector were stored, a crash could destroy old bytes:
-//! a block cipher mixes 16 bytes, so the beginning of a block cannot be read if its end is missing.
+//! the cipher works on blocks of 16 bytes, and an incomplete block cannot be decrypted.
 //!
 //! The salt is written once. The length has a sector of its own, and changes when the file grows. A
 //! crash may keep a new length but not the new sectors, or the other way round. Then the file ends
@@ -51,8 +51,8 @@ pub(super) struct EncryptedFile {
     secrets: Arc<Secrets>,
     /// Set when the salt of the file is known.
     cipher: OnceCell<FileCipher>,
-    /// A cached lower bound for the length, which stays valid because files never shrink. It saves
-    /// reading the head for each write to a log file, which is preallocated with zeroes.
+    /// A cached lower bound for the length, which stays valid because files never shrink. Log files
+    /// are preallocated with zeroes, so with this cache a write to them need not read the head.
     length_min: Cell<u64>,
     buffer: Vec<u8>,
 }
@@ -105,8 +105,8 @@ impl EncryptedFile {
     }
 
     /// Fills everything that is stored after the end of the file with zeroes, because that range is
-    /// about to become part of the file. The range is zero already, unless a crash has lost a newer
-    /// length.
+    /// about to become part of the file. The range is normally zero already. It contains data only
+    /// if a crash kept appended sectors but lost the new length.
     fn clear_after(&mut self, length: u64) -> io::Result<()> {
         let end = length.next_multiple_of(SECTOR_BYTES);
         let rest = self.stored.len()?.saturating_sub(HEAD_BYTES + end);
@@ -246,7 +246,7 @@ impl Head {
     }
 }
 
-/// The contents of a stored file, for tests and simulations that look into a disk.
+/// Decrypts a whole stored file, for tests and simulations that inspect a disk.
 pub fn decrypt_file(secret: &[u8], stored: &[u8]) -> Vec<u8> {
     let Some(head) = stored.first_chunk() else { return Vec::new() };
     let head = Head::decode(head, stored.len() as u64);

@@ -1,4 +1,5 @@
-//! The file KEY: it says that a directory is encrypted, and whether a secret is the right one.
+//! The file KEY marks a directory as encrypted, and is used to check that a secret is the right
+//! one.
 //!
 //! It is written once, before any other file, as a new file that is synced and renamed. No
 //! encryption key is derived from this file: if it is lost, the KEY of any other directory with the
@@ -12,8 +13,8 @@
 //!            76  crc       u32 4  CRC-32 of everything before it
 //! ```
 //!
-//! In all future formats the magic, the format, the length and the CRC stay the same, so that a
-//! newer file is not mistaken for a damaged one.
+//! All future formats keep the magic, the file length, and the layout of the `format` and `crc`
+//! fields, so that a newer file is not mistaken for a damaged one.
 
 use super::cipher::{Salt, derive};
 use crate::storage::disk::Disk;

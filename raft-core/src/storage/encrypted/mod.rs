@@ -69,8 +69,8 @@ impl EncryptedDisk {
     /// the directory is encrypted from now on. `secret` is at least [`SECRET_BYTES_MIN`] random
     /// bytes.
     ///
-    /// It refuses a secret that is too short ([`StorageError::ShortSecret`]) or not that of the
-    /// directory ([`StorageError::WrongSecret`]), and a directory with files that are not encrypted
+    /// Fails if the secret is too short ([`StorageError::ShortSecret`]), if it is the wrong one for
+    /// this directory ([`StorageError::WrongSecret`]), or if the directory has unencrypted files
     /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed.
     pub fn open(stored: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
         let mut random = [0; 32];

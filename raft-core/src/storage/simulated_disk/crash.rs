@@ -15,11 +15,12 @@ use super::state::State;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     /// Only the processes die. Everything that was written is still in the machine's cache: it can
-    /// be read, but is not durable. Only sectors whose sync has failed may get their old bytes.
+    /// be read, but is not durable. The exception: sectors whose sync has failed may revert to
+    /// their old bytes.
     Process,
-    /// The machine loses power. Each unsynced sector and name survives or is lost. Some sectors are
-    /// torn, and a file may get a length between its old and its new one. Recovery never has to
-    /// report damage.
+    /// The machine loses power. Each unsynced sector and directory change survives or is lost. Some
+    /// sectors are torn, and a file may get a length between its old and its new one. Recovery
+    /// never has to report damage.
     Power,
     /// Like [`Crash::Power`], but any unsynced sector may be torn or contain garbage. Recovery may
     /// have to report damage.
@@ -39,7 +40,7 @@ pub struct CrashEffects {
     pub sectors_garbage: u64,
     /// Files that did not keep their new length: they have the old one, or one in between.
     pub lengths_cut: u64,
-    /// Changes of names that were undone.
+    /// Directory changes (creations, renames, removals) that were undone.
     pub names_dropped: u64,
     /// Whether recovery may have to report damage.
     pub damage: bool,

@@ -70,7 +70,7 @@ impl State {
     /// See [`SimulatedDisk::crash_images`](super::SimulatedDisk::crash_images).
     pub(super) fn images(&self) -> Vec<(Vec<Unsynced>, State)> {
         let count = self.unsynced().len();
-        // The image in which the items with these numbers survive.
+        // Builds the image that keeps an item if `survives` is true for the item's number.
         let image_of = |survives: &dyn Fn(usize) -> bool| {
             let (mut number, mut kept) = (0, Vec::new());
             let state = self.image(|item| {

@@ -1,11 +1,11 @@
-//! A disk in memory, for tests and simulation. It loses everything that was not made durable by
-//! `sync` and `sync_dir`, whenever a test wants it to.
+//! A disk in memory, for tests and simulation. A test can crash it at any time, and it may then
+//! lose anything that was not made durable by `sync` and `sync_dir`.
 //!
-//! For files and for names it keeps two states: what a process sees, and what is durable. It can
-//! crash at random ([`SimulatedDisk::crash`]), or return the disks that a crash could leave now
-//! ([`SimulatedDisk::crash_images`]). It can stop after any operation, fail operations, block
-//! syncs, become full, and change stored bytes. The same seed and the same calls give the same
-//! bytes. It uses no clock, and waits only in a sync that a test blocks.
+//! For file contents and for directory entries (*names*) it keeps two states: what a process sees,
+//! and what is durable. It can crash at random ([`SimulatedDisk::crash`]), or return the disks that
+//! a crash could leave now ([`SimulatedDisk::crash_images`]). It can stop after any operation, fail
+//! operations, block syncs, become full, and change stored bytes. The same seed and the same calls
+//! give the same bytes. It uses no clock, and waits only in a sync that a test blocks.
 //!
 //! ```text
 //! contents   bytes, and which of them are durable       crash    a random crash
@@ -34,8 +34,9 @@ pub use self::rot::{DamagedFile, FileKind, Rot, StoredForm};
 use self::state::{Failure, State};
 use super::disk::Disk;
 
-/// The disk. Clones refer to the same disk. Used as a [`Disk`] itself, it acts for the newest
-/// process; [`SimulatedDisk::handle`] returns a disk that acts for one specific process.
+/// The disk. Clones refer to the same disk. When it is used directly as a [`Disk`], its operations
+/// belong to the newest simulated process. [`SimulatedDisk::handle`] returns a `Disk` that is bound
+/// to one specific process.
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     shared: Arc<Shared>,
@@ -93,10 +94,10 @@ impl SimulatedDisk {
         SimulatedDisk::with(State::new(seed))
     }
 
-    /// The disk for a process that starts now. It works until the next [`SimulatedDisk::crash`],
-    /// [`SimulatedDisk::end_processes`] or [`SimulatedDisk::wipe`]. From then on every call fails,
-    /// also on open files, and the locks of the process are free. Several processes may run at
-    /// once.
+    /// Starts a simulated process and returns its handle to the disk. The handle works until the
+    /// next [`SimulatedDisk::crash`], [`SimulatedDisk::end_processes`] or [`SimulatedDisk::wipe`].
+    /// From then on every call fails, also on open files, and the locks of the process are free.
+    /// Several processes may run at once.
     pub fn handle(&self) -> Arc<dyn Disk> {
         let mut state = self.state();
         state.newest_process += 1;
@@ -104,7 +105,7 @@ impl SimulatedDisk {
         Arc::new(SimulatedDisk { shared: self.shared.clone(), process })
     }
 
-    // The end of processes, and the disk after it.
+    // Crashes, and the states in which they leave the disk.
 
     /// Ends the processes on this disk, and loses a random part of what is not durable.
     pub fn crash(&self, crash: Crash) -> CrashEffects {
@@ -178,8 +179,8 @@ impl SimulatedDisk {
     /// Makes the `nth` operation of this kind from now on (1 is the next) fail once, with an
     /// input/output error and without effect. A crash in the meantime does not cancel this.
     ///
-    /// After a failed sync the unsynced bytes can still be read, but no later sync writes them: the
-    /// cache has *given them up*. Linux behaves like that.
+    /// After a failed sync the unsynced bytes can still be read, but no later sync writes them.
+    /// Linux behaves like that.
     pub fn fail_nth(&self, kind: OpKind, nth: u64) {
         self.state().plan_fault(kind, Failure::Error, nth);
     }
@@ -239,13 +240,12 @@ impl SimulatedDisk {
         state.room_for = None;
     }
 
-    // Changes that no process makes. They do not count as operations.
+    // Changes from outside the simulated processes. They do not count as operations.
 
     /// Damages a random file of this kind. At its next start the node must report the damage, or
-    /// recover without the file. Returns `None` if no file may be damaged in this way. Names and
-    /// bytes that are not durable are left alone, and so are files that are damaged already. Bytes
-    /// are not erased if their loss would be undetectable, that is, if no later write proves that
-    /// they existed.
+    /// recover without the file. Returns `None` if there is no suitable file. Only durable names
+    /// and bytes are changed, and never in a file that is damaged already. Bytes are erased only if
+    /// a later write proves that they existed, because otherwise their loss would be undetectable.
     pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
         rot::rot(&mut self.state(), rot, kind)
     }

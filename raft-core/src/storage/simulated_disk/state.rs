@@ -136,7 +136,7 @@ impl State {
         self.check_planned_faults(kind)
     }
 
-    /// Like [`State::begin`], but without planned faults.
+    /// Counts and logs an operation like [`State::begin`], but ignores planned faults.
     pub(super) fn count(
         &mut self,
         process: u64,
@@ -175,7 +175,7 @@ impl State {
         }
     }
 
-    /// Counts an operation of this kind. Returns whether a planned fault makes it fail.
+    /// Counts down the planned faults that match `kind` and `failure`. Returns whether one is due.
     pub(super) fn takes_fault(&mut self, kind: OpKind, failure: Failure) -> bool {
         let mut fails = false;
         self.planned_faults.retain_mut(|fault| {
@@ -256,7 +256,8 @@ impl State {
         self.free_unreachable();
     }
 
-    /// Frees the files that no process has open, and that have no name, now or after a crash.
+    /// Frees the files that no process has open, and that have no name and cannot get one back
+    /// through a crash.
     pub(super) fn free_unreachable(&mut self) {
         let reachable = self.reachable();
         self.files.retain(|inode, file| 0 < file.handles || reachable.contains(inode));

@@ -1,5 +1,5 @@
-//! The bytes of a snapshot file. Pure functions that never access a file. The state machine returns
-//! its snapshot as a sequence of byte strings, called *pieces*.
+//! The format of a snapshot file. The functions here only encode and decode; they do no IO. The
+//! state machine returns its snapshot as a sequence of byte strings, called *pieces*.
 //!
 //! ```text
 //! file = header | body
@@ -107,7 +107,7 @@ pub struct Footer {
     pub digest: u64,
 }
 
-/// The file of the snapshot at this position, in the folder of snapshots: `5-2.snap`.
+/// The file name of the snapshot at this position: `5-2.snap` for index 5 and term 2.
 pub fn file_name(position: LogPosition) -> String {
     format!("{}-{}.snap", position.index, position.term)
 }
@@ -138,7 +138,7 @@ pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
     bytes
 }
 
-/// The length of the header that begins with this page. `file` is its name, for messages.
+/// Reads the header's length from its first page. `file` is the file name for error messages.
 pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
     assert_eq!(page.len(), PAGE_BYTES, "the first page tells the length");
     if !page.starts_with(MAGIC) {
@@ -153,7 +153,8 @@ pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
     Ok(length)
 }
 
-/// Decodes a header, if it is undamaged and belongs to `owner`. `file` is its name, for messages.
+/// Decodes a header, if it is undamaged and belongs to `owner`. `file` is the file name for error
+/// messages.
 pub fn decode_header(
     bytes: &[u8],
     owner: FileOwner,

@@ -56,9 +56,9 @@ struct SendingFile {
 
 /// How many files stay open for sending, so that they are not verified again for each chunk.
 ///
-/// Being open does not protect a large file from removal, because removing truncates it slice by
-/// slice (`disk::SLICE_BYTES`). Its transfer then begins again with a newer snapshot.
-const SENDING_MAX: usize = 2;
+/// An open file can still become unreadable: a large file is removed by truncating it in steps
+/// (`disk::SLICE_BYTES`). The transfer then begins again with a newer snapshot.
+const SENDING_FILES_MAX: usize = 2;
 
 impl SnapshotStore {
     /// Opens the snapshots on this disk. Creates the folder, durably, if it does not exist.
@@ -75,10 +75,10 @@ impl SnapshotStore {
         SnapshotStore { shared: Arc::new(shared) }
     }
 
-    /// Takes a chunk of the leader's snapshot `meta`, which belongs at `offset` of its body. Offset
-    /// 0 starts a new transfer and discards an unfinished one; a chunk may be repeated. The
-    /// snapshot cannot be used before [`SnapshotStore::finish_receive`]. If the disk fails or is
-    /// full, everything received is removed.
+    /// Stores a chunk of the leader's snapshot `meta` at `offset` in the snapshot's body. Offset 0
+    /// starts a new transfer and discards an unfinished one; a chunk may be repeated. The snapshot
+    /// cannot be used before [`SnapshotStore::finish_receive`]. If the disk fails or is full,
+    /// everything received is removed.
     pub fn receive_chunk(
         &self,
         meta: &SnapshotMeta,
@@ -127,10 +127,11 @@ impl SnapshotStore {
         Ok(self.reader(position)?.meta().clone())
     }
 
-    /// Fails if a snapshot belongs to another node or cluster (directories were mixed up) or has a
-    /// newer format (this program is too old), even if no mark in the log names it. Also fails on
-    /// an IO error while reading a header, because the check is then impossible. A damaged header
-    /// is ignored: recovery decides from the log whether that snapshot is needed.
+    /// Checks the header of every snapshot, even of one that has no mark in the log. Fails if a
+    /// snapshot belongs to another node or cluster (directories were mixed up) or has a newer
+    /// format (this program is too old). Also fails on an IO error while reading a header, because
+    /// the check is then impossible. A damaged header is ignored: recovery decides from the log
+    /// whether that snapshot is needed.
     pub fn refuse_foreign(&self) -> Result<(), StorageError> {
         for position in self.list()? {
             if let Err(error) = self.meta(position)
@@ -200,7 +201,7 @@ impl SnapshotStore {
             let is_last = offset.saturating_add(length) == meta.body_bytes;
             if data.is_some() && !is_last {
                 sending.push(file);
-                let unused = sending.len().saturating_sub(SENDING_MAX);
+                let unused = sending.len().saturating_sub(SENDING_FILES_MAX);
                 sending.drain(..unused);
             }
             Ok(data)

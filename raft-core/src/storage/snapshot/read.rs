@@ -27,7 +27,7 @@ pub struct SnapshotReader {
     header_length: u64,
     /// Bytes of the body that were read ahead.
     buffer: Vec<u8>,
-    /// How many bytes of `buffer` were used.
+    /// How many bytes of `buffer` were already consumed.
     used: usize,
     /// The position in the body of the first unused byte.
     at: u64,
@@ -95,8 +95,8 @@ impl SnapshotReader {
         &self.meta
     }
 
-    /// The next piece, in a buffer of its own. Returns `None` at the end, if all pieces, their
-    /// number and both digests (in the footer and in the header) were correct.
+    /// The next piece, in a buffer of its own. Returns `None` at the end, after checking the number
+    /// of pieces and both digests (in the footer and in the header).
     pub fn next_piece(&mut self) -> Result<Option<Bytes>, StorageError> {
         let Some(record_length) = self.next_record()? else { return Ok(None) };
         let piece = Bytes::copy_from_slice(&self.unused()[RECORD_HEAD_BYTES..record_length]);
@@ -118,7 +118,7 @@ impl SnapshotReader {
     }
 
     /// Reads the next record into the buffer, checks its CRC, and returns its length. Returns
-    /// `None` at the end, if everything was correct.
+    /// `None` at the end, after checking the footer.
     fn next_record(&mut self) -> Result<Option<usize>, StorageError> {
         if self.ended {
             return Ok(None);

@@ -25,7 +25,7 @@ pub struct SnapshotWriter {
     meta: SnapshotMeta,
     tmp: TemporaryFile,
     header_length: u64,
-    /// The end of the body, which is not in the file yet.
+    /// The newest bytes of the body, which are not written to the file yet.
     buffer: Vec<u8>,
     pieces: u64,
     digest: XxHash64,
@@ -74,8 +74,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Does everything that remains: [`SnapshotWriter::seal`], every
-    /// [`SealedSnapshot::check_piece`], [`SealedSnapshot::publish`].
+    /// Completes the snapshot in one call: runs [`SnapshotWriter::seal`], then
+    /// [`SealedSnapshot::check_piece`] for every piece, then [`SealedSnapshot::publish`].
     pub fn finish(self) -> Result<SnapshotMeta, StorageError> {
         let mut sealed = self.seal()?;
         while sealed.check_piece()? {}
@@ -184,7 +184,7 @@ impl TemporaryFile {
         self.file.sync().map_err(self.snapshots.disk().failed("sync", &self.path))
     }
 
-    /// Gives a file that is synced and verified its final name, durably. This is the last step.
+    /// Renames the file to its final name, durably. It must already be synced and verified.
     pub(super) fn publish(&mut self, position: LogPosition) -> Result<(), StorageError> {
         let (disk, path) = (self.snapshots.disk(), path_of(position));
         disk.rename(&self.path, &path).map_err(disk.failed("rename", &path))?;

@@ -26,9 +26,9 @@ const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
 /// if their process had ended.
 struct Process(Arc<Recorder>);
 
-/// Checks the rules for delivering messages. The transport need not support requests. `start`
-/// connects a new transport to the node, and returns the transport with its address. Dropping the
-/// transport must close its connections. The nodes have the ids 1 and 2.
+/// Checks the rules for delivering messages. The transport need not support requests. `start` must
+/// connect a new transport to the node that it is given, and return the address and the transport.
+/// Dropping the transport must close its connections. The nodes have the ids 1 and 2.
 pub fn check_messages<T: Transport>(
     mut start: impl FnMut(Arc<dyn Endpoint>) -> (String, T),
 ) -> Result<(), BrokenRule> {

@@ -1,4 +1,4 @@
-//! Checks that a transport keeps [the rules](super). Run it in a test of your own transport:
+//! Checks that a transport follows [the rules](super). Run it in a test of your own transport:
 //!
 //! ```
 //! use raft_core::transport::{TcpTransport, conformance};

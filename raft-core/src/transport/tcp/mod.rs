@@ -186,7 +186,7 @@ impl MemberTransport for TcpTransport {
 }
 
 impl Shared {
-    /// The node; `None` when the transport is closed, which ends all its threads.
+    /// The node; `None` once the transport is closed, which tells all threads to exit.
     fn node(&self) -> Option<Arc<dyn Endpoint>> {
         lock(&self.node).clone()
     }

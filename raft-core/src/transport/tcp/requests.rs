@@ -21,13 +21,14 @@ use crate::transport::RequestError;
 
 /// How long a connection is kept for the next request. The longer a connection is idle, the more
 /// likely it has broken unnoticed, and then the outcome of the request would be unknown.
-const KEPT_FOR: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the answering side waits for the whole next request, and to write an answer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Up to this many bytes are copied behind the header, so a short record takes one system call.
+/// Up to this many bytes of a record are copied into one buffer with its header, so that a short
+/// record takes only one system call.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
-/// The connections that wait for the next request: address, connection, and since when.
+/// Idle connections for reuse, each with the peer's address and the time when it became idle.
 #[derive(Default)]
 pub(super) struct IdleConnections(Mutex<Vec<(String, TcpStream, Instant)>>);
 
@@ -76,7 +77,7 @@ impl IdleConnections {
     /// A connection to this address that is still open, as far as this machine knows.
     fn take(&self, address: &str) -> Option<TcpStream> {
         let mut idle = lock(&self.0);
-        idle.retain(|(_, _, since)| since.elapsed() < KEPT_FOR);
+        idle.retain(|(_, _, since)| since.elapsed() < IDLE_TIMEOUT);
         let at = idle.iter().position(|(to, _, _)| to == address)?;
         let (_, stream, _) = idle.swap_remove(at);
         drop(idle);

@@ -1,8 +1,8 @@
-//! Sends messages: a bounded queue, a thread and a connection for each peer and purpose (control,
-//! log or snapshots). All three are created for the first message, and are dropped after `IDLE_MAX`
-//! without messages.
+//! Sends messages. For each peer and purpose (control, log or snapshots) there is a bounded queue,
+//! a thread and a connection. They are created for the first message, and are dropped after
+//! `IDLE_MAX` without messages.
 //!
-//! TCP may take minutes to notice that a peer is gone, and as long to continue after an
+//! TCP may take minutes to notice that a peer is gone, and just as long to resume after an
 //! interruption. So the sender pings, the receiver confirms that bytes arrive, and a connection
 //! without confirmations is replaced.
 
@@ -121,7 +121,7 @@ impl Sender {
             match self.write(connection.take(), messages) {
                 Ok(used) => (connection, is_reported) = (Some(used), false),
                 Err(error) => {
-                    // One line for each peer, however many attempts fail.
+                    // Warn only once per peer, however many attempts in a row fail.
                     let is_new = !std::mem::replace(&mut is_reported, true);
                     if is_new && self.purpose == Purpose::Control && self.shared.node().is_some() {
                         log::warn!("cannot reach peer {}, retrying: {error}", self.peer);

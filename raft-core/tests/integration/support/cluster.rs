@@ -31,8 +31,7 @@ use super::wire::{Flight, Pattern, through_the_codec};
 /// If messages are still exchanged after this many rounds without time passing, the test fails.
 const ROUNDS_MAX: usize = 5000;
 
-/// The cluster, with the answers to all requests. Each request has a number, which is the key in
-/// the maps of answers.
+/// The cluster. It also records the answers to all requests, in maps keyed by request number.
 pub struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
@@ -47,9 +46,9 @@ pub struct Cluster {
     pub transcript: Vec<String>,
     /// Whether to write a transcript.
     pub keeps_transcript: bool,
-    /// Whether the transcript has heartbeats.
+    /// Whether the transcript shows heartbeats.
     pub shows_heartbeats: bool,
-    /// Whether the transcript has writes to disk.
+    /// Whether the transcript shows writes to disk.
     pub shows_writes: bool,
     /// The settings of new nodes, except `id` and `seed`.
     pub config: Config,
@@ -171,7 +170,7 @@ impl Cluster {
         self.send(&status, messages);
         self.check_status(&status);
         self.check_applied(id, applied, commands);
-        self.distribute(id, work);
+        self.dispatch_work(id, work);
         let node = self.node(id);
         if node.waiting.is_empty() && !has_ended {
             let (core, disk) = ((status.last, status.durable), node.synced.last);
@@ -250,7 +249,7 @@ impl Cluster {
     }
 
     /// Passes jobs to the node, and stores the answers to clients and operators.
-    fn distribute(&mut self, id: NodeId, work: Work<usize>) {
+    fn dispatch_work(&mut self, id: NodeId, work: Work<usize>) {
         let node = self.nodes.get_mut(&id).expect("a node of this cluster");
         let commands = node.replica.as_ref().map_or(0, |replica| replica.state().commands.len());
         node.snapshots_installed +=

@@ -1,10 +1,10 @@
 //! A simulated cluster for the tests of replicas. Raft's safety properties are checked after every
 //! step.
 //!
-//! `cluster` runs the cluster. `node` is one node, with its `app` (the state machine) and its
-//! `storage`, and `wire` has the messages between nodes. `safety` checks the safety properties.
-//! `script` runs the commands of stories (scripted tests, such as those in `tests/stories`);
-//! `words` parses the arguments, and `print` formats the transcript.
+//! The modules: `cluster` runs the cluster. `node` is one node, with its `app` (the state machine)
+//! and its `storage`, and `wire` has the messages between nodes. `safety` checks the safety
+//! properties. `script` runs the commands of stories (scripted tests, such as those in
+//! `tests/stories`); `words` parses the arguments, and `print` formats the transcript.
 
 pub mod app;
 pub mod cluster;

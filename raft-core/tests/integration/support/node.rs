@@ -40,7 +40,7 @@ pub struct Node {
     pub restore_error: Option<String>,
     /// The number of snapshot chunks that this node has read for followers.
     pub chunks_read: usize,
-    /// The number of snapshots from a leader that replaced a state that was not empty.
+    /// How often a snapshot from a leader replaced a non-empty state.
     pub snapshots_installed: u64,
     pub starts: u64,
     /// While `Hold::Effects` is set: the status that the node had when it first committed as
@@ -51,7 +51,7 @@ pub struct Node {
     last_write: WriteId,
 }
 
-/// Work that a node does immediately unless it is held back.
+/// A kind of work that a test can hold back (postpone). Otherwise the node does it immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hold {
     /// Syncing its log.

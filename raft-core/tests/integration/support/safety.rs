@@ -25,8 +25,8 @@ pub type Holders = BTreeSet<NodeId>;
 pub struct SafetyChecker {
     leaders: BTreeMap<Term, NodeId>,
     grants: BTreeMap<(NodeId, Term), NodeId>,
-    /// Each entry that was ever written: the position of its predecessor, and its payload. If all
-    /// nodes agree on both, Log Matching follows by induction.
+    /// For each entry that was ever written: its predecessor's position, and its own payload. If
+    /// all nodes agree on both, Log Matching follows by induction.
     chain: BTreeMap<LogPosition, (LogPosition, Payload)>,
     /// Committed entries from index 1 on, each with the term of the leader that committed it.
     committed: Vec<(LogPosition, Term)>,
@@ -123,8 +123,8 @@ impl SafetyChecker {
         Entry { position, payload: payload.clone() }
     }
 
-    /// Checks that a message claims only what is synced. `synced` is the state on the disk of the
-    /// sender, and `live` is that state after all pending writes.
+    /// Checks that a message confirms only votes and entries that are synced. `synced` is the state
+    /// on the disk of the sender, and `live` is that state after all pending writes.
     pub fn check_message(&mut self, message: &Message, synced: &Model, live: &Model) {
         let Message { from, to, term, .. } = *message;
         let durable = |index: Index, what: &str| {

@@ -252,8 +252,8 @@ impl Story {
         self.status(node).membership.voters().iter().map(|id| id.0).collect()
     }
 
-    /// Passes a forged message to its receiver, and returns the new lines of the transcript. From
-    /// then on, the transcript includes heartbeats.
+    /// Delivers a hand-made message to its receiver, and returns the new lines of the transcript.
+    /// From then on, the transcript includes heartbeats.
     pub fn forge(&mut self, from: u64, to: u64, term: u64, body: Body) -> String {
         let (from, to) = (NodeId(from), NodeId(to));
         self.cluster.receive(Message { from, to, term: Term(term), id: 1 << 40, body });
@@ -320,9 +320,9 @@ impl Story {
                 Payload::Noop => {}
             }
         }
-        let places: Vec<LogPosition> = covered.iter().map(|entry| entry.position).collect();
-        assert_eq!(places.last(), Some(&position), "the log holds no such entry to snapshot");
-        self.cluster.safety.assume_committed(&places);
+        let positions: Vec<LogPosition> = covered.iter().map(|entry| entry.position).collect();
+        assert_eq!(positions.last(), Some(&position), "the log holds no such entry to snapshot");
+        self.cluster.safety.assume_committed(&positions);
         snapshot(position, &membership, &app.pieces())
     }
 

@@ -188,8 +188,8 @@ impl Run {
     }
 
     /// Checks the recovery from a crash image: it must return all acknowledged writes, and may
-    /// return the unacknowledged one. A second recovery must return the same, after a power failure
-    /// and after a restart.
+    /// return the unacknowledged one. A second recovery must return the same, whether it follows a
+    /// power failure or a restart.
     pub fn check(&self, image: &SimulatedDisk, case: &str) {
         let recovered = match open(image) {
             Ok((_, recovered)) => recovered,

@@ -1,4 +1,4 @@
-//! Fuzz targets for the requests of etcd's API. `TxnRequest` covers the key-value requests, because
+//! Fuzz targets for decoding etcd API requests. `TxnRequest` covers the key-value requests, because
 //! a transaction can contain them. The request types that are not fuzzed have only numeric fields.
 
 use std::fmt::Debug;

@@ -23,7 +23,7 @@ use super::moves::{SAMPLE_MOVE, apply};
 
 pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) };
 
-/// The file META.
+/// Fuzzes the decoding of the file META.
 pub fn meta(input: &[u8]) -> bool {
     let mut file = input.to_vec();
     // Correct the two length fields: the length of the file and the length of the name.
@@ -49,7 +49,8 @@ fn load_meta(file: &[u8]) -> bool {
     true
 }
 
-/// The log. If `Storage::read` accepts a log, `Storage::open` must recover the same state, twice.
+/// Fuzzes the recovery of the log. If `Storage::read` accepts a log, two successive calls of
+/// `Storage::open` must recover the same state.
 pub fn log(input: &[u8]) -> bool {
     let disk = SimulatedDisk::default();
     for (number, segment) in log_segments(input).iter().enumerate() {
@@ -162,8 +163,8 @@ fn record_kind(byte: u8) -> Option<RecordKind> {
     })
 }
 
-/// Snapshot files. The input is a file without the zeroes at the end of its header. Rewriting a
-/// valid snapshot must give the same digest.
+/// Fuzzes the reading of snapshot files. The input is a file without the zero padding of its
+/// header. Rewriting a valid snapshot must give the same digest.
 pub fn snapshot_file(input: &[u8]) -> bool {
     let position = LogPosition::new(Index(5), Term(2));
     let disk = SimulatedDisk::default();
@@ -223,9 +224,9 @@ fn crc_of(parts: &[&[u8]]) -> [u8; 4] {
     crc.finalize().to_le_bytes()
 }
 
-/// Snapshots of the store. Restoring from two halves must give the same result as restoring from
-/// the whole input. The restored store must survive another snapshot and restore, and accept
-/// commands.
+/// Fuzzes restoring the store from a snapshot. Restoring from two halves must give the same result
+/// as restoring from the whole input. The restored store must survive another snapshot and restore,
+/// and accept commands.
 pub fn store(input: &[u8]) -> bool {
     let whole = restore([Bytes::copy_from_slice(input)]);
     let (first, second) = input.split_at(input.len() / 2);
@@ -264,7 +265,7 @@ pub fn restore(pieces: impl IntoIterator<Item = Bytes>) -> Result<SharedStore, M
     Ok(store)
 }
 
-/// Backups.
+/// Fuzzes the reading of backups.
 pub fn backup(input: &[u8]) -> bool {
     read_backup(input) | read_backup(&backup_with_checksums(input))
 }

@@ -43,8 +43,8 @@ fn decode_frames(stream: &[u8]) -> bool {
     is_valid
 }
 
-/// The frames around forwarded requests and their results. The input is a stream of frames, or the
-/// content of a single frame.
+/// The frames that carry forwarded requests and their results. The input is a stream of frames, or
+/// the content of a single frame.
 pub fn forwarding(input: &[u8]) -> bool {
     let (length, crc) = (input.len() as u32, crc32fast::hash(input));
     let stream = [&length.to_le_bytes(), &crc.to_le_bytes(), input, input].concat();
@@ -82,8 +82,9 @@ pub fn results(input: &[u8]) -> bool {
     true
 }
 
-/// Commands of the log. Applying one must be deterministic. A step of a move must leave a valid
-/// store in each state of a move, and any other command must have exactly one encoding.
+/// Commands of the log. Applying one must be deterministic. A command for moving slots must leave
+/// the store valid, at whichever stage of the sample move it is applied. Any other command must
+/// have exactly one encoding.
 pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };

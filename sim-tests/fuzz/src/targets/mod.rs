@@ -1,4 +1,4 @@
-//! The fuzz targets: one function for each decoder of bytes from outside. A target panics if the
+//! The fuzz targets: one function for each decoder of untrusted input. A target panics if the
 //! decoder panics, or if a decoded value fails a check, usually an encode/decode round trip.
 //! `docs/fuzzing.md` says how to run the targets.
 //!

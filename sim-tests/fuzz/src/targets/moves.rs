@@ -1,5 +1,5 @@
-//! The fuzz target for the pieces in which slots move, and a sample move whose states the other
-//! targets use.
+//! A *move* transfers slots from a source cluster to a destination cluster, in *pieces* of data.
+//! This module has the fuzz target for those pieces, and a sample move that other targets use too.
 
 use std::sync::LazyLock;
 
@@ -18,21 +18,24 @@ use raft_core::types::{Index, LogPosition, Term};
 
 use super::files::{check_snapshot, restore, snapshot_bytes};
 
-/// A move of all slots, with keys, leases and a kept answer. Stores are kept as snapshots.
+/// A move of all slots, including keys, leases and an answer that is stored for retries. The fields
+/// contain snapshots of the two stores at each stage.
 pub struct SampleMove {
     pub id: MoveId,
-    /// The source while it exports, when it is frozen, and after the release.
+    /// The source store while it exports, when it is frozen, and after it has released the slots.
     pub sources: [Bytes; 3],
-    /// The destination before each piece, and that piece: keys, changes, and the last one.
+    /// Pairs of (destination store before a piece, that piece). The first piece has the keys, the
+    /// second has later changes, and the third is the final piece.
     pub pieces: [(Bytes, Bytes); 3],
-    /// The destination when it is ready.
+    /// The destination store after the final piece.
     pub ready: Bytes,
 }
 
 pub static SAMPLE_MOVE: LazyLock<SampleMove> = LazyLock::new(sample_move);
 
-/// Pieces of a move. The input is given to the destination in place of each of its pieces. Whether
-/// the destination then activates or drops the slots, its snapshots must be valid.
+/// Fuzzes the pieces of a move. The input replaces each piece of the sample move in turn. The
+/// destination's snapshot must be valid afterwards, and again after the commands that activate and
+/// drop the slots.
 pub fn pieces(input: &[u8]) -> bool {
     let SampleMove { id, pieces, .. } = &*SAMPLE_MOVE;
     let stage = MoveCommand::Stage(id.clone(), Bytes::copy_from_slice(input));

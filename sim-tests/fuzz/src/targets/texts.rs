@@ -34,7 +34,7 @@ pub fn transaction(input: &[u8]) -> bool {
     true
 }
 
-/// Shard maps, complete or with members only.
+/// Shard maps in JSON: either a complete map, or one that lists only the members.
 pub fn shard_map(input: &[u8]) -> bool {
     let Ok(map) = ShardMap::create_from_json(input) else { return false };
     assert_eq!(ShardMap::from_json(map.to_json().as_bytes()).as_ref(), Ok(&map));
@@ -43,8 +43,8 @@ pub fn shard_map(input: &[u8]) -> bool {
     true
 }
 
-/// The slots of a cluster, as they are in its snapshots. They must still be valid after its moves
-/// have ended.
+/// The record of which slots a cluster owns, as stored in its snapshots. The record must still be
+/// valid after the moves in it are completed.
 pub fn ownership(input: &[u8]) -> bool {
     let Ok(mut ownership) = Ownership::from_json(input) else { return false };
     let check = |ownership: &Ownership| {

@@ -1,7 +1,7 @@
 //! Checks the rules of one cluster. This module records the state of its machines, and decides
-//! which event checks which rule; most rules themselves are in the sibling modules. `rules.rs`
-//! defines the rule numbers (I1, I2 ...). The *plan* lists the settings, requests and faults of a
-//! simulation run.
+//! which rules to check after each event. Most rules are implemented in the sibling modules.
+//! `rules.rs` defines the rule numbers (I1, I2 ...). The *plan* lists the settings, requests and
+//! faults of a simulation run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -97,24 +97,24 @@ struct ProcessRecord {
     /// The last snapshot that this process has sent to each follower.
     transfers: BTreeMap<NodeId, Transfer>,
     /// The last term in which this process was the leader.
-    led: Term,
+    last_term_led: Term,
     /// When this process last received a reply to a heartbeat.
     heartbeat_answered: Time,
     /// The value of `heartbeat_answered` at the previous `Stepped` event.
     answered_at_last_step: Time,
-    /// The newest heartbeat that each node has answered.
+    /// For each node: the term and round of the newest heartbeat that it has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
     /// The term and id of the newest message received from a leader.
     newest_from_leader: (Term, u64),
-    /// Set while the replica processes an out-of-order message from its leader: the value of
-    /// `raft.contact()` (when it last heard from the leader) before that message.
+    /// Set only while the replica processes an out-of-order message from its leader. Holds the
+    /// previous value of `raft.contact()`, the time when the replica last heard from the leader.
     contact_before: Option<Option<Time>>,
     /// Since when a snapshot has been due without having begun.
     snapshot_due: Option<Time>,
     is_writing_snapshot: bool,
 }
 
-/// A change in the writing of a node's own snapshot.
+/// Whether a node has begun or ended writing its own snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SnapshotWriting {
     Begun,
@@ -136,8 +136,8 @@ struct Campaign {
 impl Campaign {
     fn note(&mut self, Message { to, term, id, body, .. }: &Message) {
         let is_vote = matches!(body, Body::RequestVote { .. });
-        // All requests for votes in a term belong to one campaign, but requests for pre-votes
-        // belong together only while their ids are consecutive.
+        // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
+        // campaign only if their ids are consecutive.
         let is_new = !is_vote && *id != self.ids.1 + 1;
         if self.kind != (*term, is_vote) || is_new {
             *self = Campaign { kind: (*term, is_vote), asked: Vec::new(), ids: (*id, *id) };
@@ -360,7 +360,7 @@ impl<A: App> ClusterRules<A> {
             ignored_message: None,
             campaign: Campaign::default(),
             transfers: BTreeMap::new(),
-            led: Term(0),
+            last_term_led: Term(0),
             heartbeat_answered: Time(0),
             answered_at_last_step: Time(0),
             answered_rounds: BTreeMap::new(),
@@ -439,8 +439,8 @@ impl<A: App> ClusterRules<A> {
         Ok(())
     }
 
-    /// Called after the replica has processed a message. I17: a message that must be ignored has
-    /// changed nothing.
+    /// Called after the replica has processed a message. If the message had to be ignored, checks
+    /// that it has changed nothing (I17).
     fn received(&mut self, machine: Machine, raft: &Raft, pending: (usize, usize)) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if let Some(before) = process.contact_before.take() {
@@ -466,13 +466,13 @@ impl<A: App> ClusterRules<A> {
         proposals: usize,
     ) -> CheckResult {
         let Some(process) = &self.processes[machine] else { return Ok(()) };
-        let is_settled = 0 < proposals
+        let has_stuck_proposals = 0 < proposals
             && raft.role_name() != RoleName::Leader
-            && raft.log().term_at(applied).is_some_and(|term| process.led < term);
-        ensure(!is_settled, Rule::I23, || {
+            && raft.log().term_at(applied).is_some_and(|term| process.last_term_led < term);
+        ensure(!has_stuck_proposals, Rule::I23, || {
             format!(
                 "{machine} has {proposals} open proposals of {} and applied {applied}",
-                process.led
+                process.last_term_led
             )
         })
     }
@@ -531,7 +531,7 @@ impl<A: App> ClusterRules<A> {
 
         let log = raft.log();
         if now.role == RoleName::Leader {
-            process.led = now.hard_state.term;
+            process.last_term_led = now.hard_state.term;
             // Before its election, a node may have removed entries that others need. And a leader
             // that hears from nobody does not know what its followers need. Skip both cases.
             let settings = view.plan().settings_of(machine);
@@ -553,7 +553,8 @@ impl<A: App> ClusterRules<A> {
         durability::check_durable_index(node, &now, &disk.durable)?;
         if before.committed < now.committed {
             let ClusterRules { ledger, disks, damaged, .. } = self;
-            // A damaged disk counts as if it held everything: the plan caused the loss.
+            // A damaged disk counts as holding every entry, because an injected fault caused the
+            // loss.
             let holds = |member: NodeId, at| {
                 view.machine_of(member).is_none_or(|machine| damaged.contains(machine))
                     || disks.get(&member).is_some_and(|disk| disk.durable.log.holds_or_covers(at))
@@ -617,8 +618,9 @@ impl<A: App> ClusterRules<A> {
             })?;
         }
         if raft.role_name() == RoleName::Leader {
-            // One append may exceed the window, and one entry may exceed an append. The entry may
-            // come from an earlier leader with another limit.
+            // One append may exceed `inflight_bytes_max`, and one entry may exceed
+            // `append_bytes_max`. That entry may come from an earlier leader with a different
+            // `entry_bytes_max`.
             let Plan { settings: common, other_limits, .. } = view.plan();
             let other = other_limits.as_ref().map_or(0, |limits| limits.entry_bytes_max);
             let window = settings.inflight_bytes_max + settings.append_bytes_max;

@@ -45,8 +45,9 @@ impl Durable {
     /// A truncation may reach the disk without a sync, so the entries it removes may be missing.
     /// `issued` is the log after all writes, synced or not.
     ///
-    /// Damaged disks are no exception: a process can detect all damage that the simulation causes,
-    /// and has to refuse to start. A wiped disk gets a new node id, so nothing is expected of it.
+    /// The rule also applies to damaged disks: all damage that the simulation causes is detectable,
+    /// so the process must refuse to start if data is lost. A wiped disk gets a new node id, so
+    /// nothing is expected of it.
     pub fn check_recovered(
         &self,
         node: NodeId,

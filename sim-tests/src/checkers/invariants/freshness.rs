@@ -11,8 +11,8 @@ use crate::rules::{CheckResult, Rule, ensure};
 pub struct Freshness {
     /// The highest index in any answer so far.
     highest_answered: Index,
-    /// For each operation: the lowest index from which it may be answered. This is the highest
-    /// index in any answer before the operation began, or 0 for writes and stale reads.
+    /// For each operation: the lowest log index whose state may be used for the answer. This is the
+    /// highest index in any answer before the operation began, or 0 for writes and stale reads.
     index_min: Vec<Index>,
 }
 

@@ -18,7 +18,7 @@ use crate::rules::{CheckResult, Rule, ensure};
 /// All entries of a cluster.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// By index: the entries that any log had there. If there are several, their terms differ.
+    /// For each index, all entries that any log ever had at that index. Their terms differ.
     entries: Vec<Vec<KnownEntry>>,
     /// The term of each committed entry, from index 1 on.
     committed: Vec<Term>,
@@ -144,8 +144,9 @@ impl Ledger {
 
     /// Records that the commit index of `node` rises from `from` to `now.committed`. Checks that
     /// all nodes commit the same entries (I4), that a quorum of one of the `memberships` has them
-    /// on disk (I6), and that a leader counts replicas only for its own term (I11). `term_at` looks
-    /// up terms in the node's log, and `holds` says whether an entry is durable on a member.
+    /// on disk (I6), and that a leader commits by counting replicas only if the entry is of its own
+    /// term (I11). `term_at` looks up terms in the node's log, and `holds` says whether an entry is
+    /// durable on a member.
     pub fn commit(
         &mut self,
         node: NodeId,
@@ -259,11 +260,12 @@ impl LogPositions {
     }
 }
 
-/// Whether each quorum of one membership has a common node with each quorum of the other.
+/// Whether every quorum of `old` intersects every quorum of `new`.
 ///
 /// During a joint change a membership has two sets of voters, and a quorum needs a majority of
-/// each. A majority of set `a` and one of set `b` have a common node if together they are larger
-/// than the union of both sets. One such pair of sets is enough.
+/// each. A majority of set `a` and a majority of set `b` must intersect if their sizes add up to
+/// more than the size of the union of `a` and `b`. It is enough if this holds for one old set and
+/// one new set.
 fn overlap(old: &Membership, new: &Membership) -> bool {
     voter_sets(old).into_iter().any(|a| {
         voter_sets(new)

@@ -1,9 +1,9 @@
 //! The rules of Raft and of the parts around it (`rules.rs` lists them all). They are checked after
 //! every event, but only for state that has changed.
 //!
-//! Each cluster has its own [`cluster::ClusterRules`]. That type turns trace events into plain
-//! values for the rules in the other modules, which do not depend on the simulation. So each rule
-//! can be tested with made-up states:
+//! Each cluster has its own [`cluster::ClusterRules`]. It turns trace events into plain values and
+//! passes them to the rules in the other modules. Those modules do not depend on the simulation, so
+//! each rule can be tested with made-up states:
 //!
 //! - [`ledger`]: leaders, log entries and commits (I1 to I4, I6, I10, I11)
 //! - [`raft_state`]: terms, votes and log indexes (I7, I8)

@@ -14,8 +14,8 @@ use crate::observers::trace::Exit;
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// The state of a replica that an ignored message must not change, and the counter of dropped
-/// messages.
+/// The parts of a replica's state that are compared before and after a message that it must ignore.
+/// Only `dropped`, the number of dropped messages, may change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
     raft: RaftState,
@@ -111,11 +111,11 @@ pub struct RetainedData {
     /// The writes that have to be kept, in order. Files are removed in this order, so everything
     /// after a kept write is kept too.
     writes: VecDeque<RetainedWrite>,
-    /// The three newest durable snapshots, newest first. A start may need the first two. The third
+    /// The three newest durable snapshots, newest first. Recovery may need the first two. The third
     /// is not needed, but its files may not have been removed yet.
     snapshots: [Index; 3],
     /// The size of the largest snapshot.
-    body_max: u64,
+    snapshot_bytes_max: u64,
 }
 
 /// A write to the log that at least one of the three snapshots does not cover.
@@ -143,7 +143,7 @@ impl RetainedData {
     /// Notes that a snapshot of this size was written or received. It may still turn out to be
     /// invalid.
     pub fn add_snapshot_file(&mut self, body_bytes: u64) {
-        self.body_max = self.body_max.max(body_bytes);
+        self.snapshot_bytes_max = self.snapshot_bytes_max.max(body_bytes);
     }
 
     /// Notes that the snapshot up to index `at` is durable and valid. A second snapshot at the same
@@ -172,7 +172,7 @@ impl RetainedData {
         // Up to six snapshots: two are needed, one is being written, one is being received, one is
         // being removed, and one may be damaged, or unfinished for lack of space. The factor 2
         // leaves room for headers and checksums.
-        let snapshots = 6 * (2 * self.body_max + (64 << 10));
+        let snapshots = 6 * (2 * self.snapshot_bytes_max + (64 << 10));
         self.segment_bytes_max(settings) + snapshots
     }
 
@@ -188,7 +188,7 @@ impl RetainedData {
     }
 }
 
-/// I19: the value of a bounded quantity is at most `most`.
+/// I19: `value` does not exceed the limit `most`. `quantity` describes it for the error message.
 pub fn check_bound(machine: Machine, quantity: &str, value: u64, most: u64) -> CheckResult {
     ensure(value <= most, Rule::I19, || {
         format!("{machine} has {value} {quantity}, but at most {most} are allowed")

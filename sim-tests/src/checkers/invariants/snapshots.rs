@@ -11,8 +11,8 @@ use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// A transfer may resend this many chunks without a pause, plus a quarter of all chunks sent.
-/// Broken connections and restarts of the follower cause some resends.
+/// How many chunks a transfer may resend without a pause. The full limit is this number plus a
+/// quarter of all chunks sent. Broken connections and restarts of the follower cause some resends.
 const REPEATS_MAX: u64 = 4;
 
 /// The maximum size of an entry in a simulation run. Logs are cut between entries, so a leader may
@@ -38,11 +38,11 @@ impl Transfer {
         if self.position != meta.position {
             *self = Transfer { position: meta.position, ..Transfer::default() };
         }
-        // Only the chunk at which the offset goes back counts, not those after it: a receiver that
-        // has lost everything needs them all again.
-        let is_again = self.last.is_some_and(|(last, at)| offset <= last && now < at + pause);
+        // When the offset jumps back, only that one chunk counts as a repeat. The following chunks
+        // do not, because a receiver that has lost everything needs them all again.
+        let is_repeat = self.last.is_some_and(|(last, at)| offset <= last && now < at + pause);
         self.chunks += 1;
-        self.repeats += u64::from(is_again);
+        self.repeats += u64::from(is_repeat);
         self.last = Some((offset, now));
     }
 
@@ -62,10 +62,10 @@ impl Transfer {
     }
 }
 
-/// Checks a leader that has just compacted its log; `start` is the previous start of the log. If
-/// the leader keeps less than its limit (`retained_bytes_max`), it must still have the entries that
-/// each reachable follower needs next: those after the snapshot that is being sent, or after the
-/// follower's last acknowledged entry.
+/// Checks a leader that has just compacted its log; `start` is the previous start of the log.
+/// Unless the leader has reached its limit (`retained_bytes_max`), it must keep the entries that
+/// each reachable follower needs next. These are the entries after the snapshot that is being sent
+/// to the follower, or else after the last entry that the follower has acknowledged.
 pub fn check_kept_log(
     machine: Machine,
     raft: &Raft,
@@ -83,12 +83,12 @@ pub fn check_kept_log(
     let newest = peers.iter().map(|peer| peer.contact).chain([raft.contact()]).flatten().max();
     for peer in &peers {
         let timeout = settings.election_timeout_min / 2;
-        let in_touch = peer.contact.zip(newest).is_some_and(|(at, newest)| newest < at + timeout);
+        let reachable = peer.contact.zip(newest).is_some_and(|(at, newest)| newest < at + timeout);
         let needed = match (peer.state, transfers.get(&peer.id)) {
             ("snapshot", Some(transfer)) => transfer.position.index,
             _ => peer.matched,
         };
-        let is_lost = in_touch && start <= needed && needed < log.start().index;
+        let is_lost = reachable && start <= needed && needed < log.start().index;
         ensure(!is_lost, Rule::I22, || {
             format!(
                 "{machine} removed entries after {needed}, which {} needs, and kept {kept} bytes",

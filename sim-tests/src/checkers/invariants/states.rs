@@ -1,6 +1,7 @@
-//! Compares state machines at equal indexes: with those of other nodes (I5), with a reference that
-//! never crashes or restores (I13), and after a restore, with the state from which the snapshot was
-//! taken (I14). `rules.rs` defines the rule numbers.
+//! Compares state machines at equal log indexes. A node's state must equal that of the other nodes
+//! (I5), and that of a *reference* state machine, which never crashes or restores a snapshot (I13).
+//! After a restore, it must equal the state from which the snapshot was taken (I14). `rules.rs`
+//! defines the rule numbers.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +23,8 @@ pub struct States<A: App> {
     state_digests: BTreeMap<Index, u64>,
     /// Digests of all commands, by index; 0 where there is no command.
     command_digests: Vec<u64>,
-    /// The digest of all replies since a restore, after each entry. The key is the index of the
-    /// restored snapshot, and the list is indexed by the entry's distance from that snapshot. 0
-    /// stands for an unknown digest.
+    /// `replies_digests[s][n]` is the digest of all replies of a node that restored the snapshot at
+    /// index `s` and then applied the log up to index `s + n`. 0 stands for an unknown digest.
     replies_digests: BTreeMap<Index, Vec<u64>>,
     machines: PerMachine<AppliedRange>,
 }
@@ -143,7 +143,7 @@ mod tests {
         LogPosition::new(Index(index), Term(1))
     }
 
-    /// A command of a known kind that is not valid, so that it changes nothing.
+    /// A malformed command with a valid kind byte. Applying it changes nothing.
     fn command(text: &'static str) -> Bytes {
         Bytes::from([b"\x0a", text.as_bytes()].concat())
     }

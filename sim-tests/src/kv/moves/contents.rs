@@ -1,5 +1,5 @@
-//! Compares what some slots contain in two stores, as clients see it. This does not use the digest
-//! with which the store itself checks a move.
+//! Compares the contents of some slots in two stores, as clients see them. This does not use the
+//! digest with which the store itself checks a move.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Reads the keys that `is_in_slots` selects, and those of the leases that exist.
+    /// Reads the keys that `is_in_slots` selects, and the leases in `lease_ids` that exist.
     pub fn of(
         store: &SharedStore,
         is_in_slots: impl Fn(&[u8]) -> bool,
@@ -43,7 +43,7 @@ impl Contents {
         self.keys.len() as u64
     }
 
-    /// Checks that the destination has `arrived` at these contents of the source.
+    /// Checks that `arrived`, the contents at the destination, equals these contents of the source.
     pub fn check_arrival(&self, arrived: &Contents) -> CheckResult {
         for key in self.keys.keys().chain(arrived.keys.keys()) {
             let (left, arrived) = (self.keys.get(key), arrived.keys.get(key));

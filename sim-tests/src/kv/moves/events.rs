@@ -1,5 +1,5 @@
-//! Finds out which steps of moves an entry of the log has caused, by comparing a store before and
-//! after the entry. Whether these steps were allowed is checked elsewhere.
+//! Finds out which steps of slot moves a log entry caused, by comparing a store before and after
+//! the entry. Whether these steps were allowed is checked elsewhere.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub enum MoveEvent {
     Staged(MoveId, StagedPiece),
     Ready(MoveId),
     Activated(MoveId),
-    /// There is no problem if a new shard map has ended the import.
+    /// The `ImportProblem` is `None` if a new shard map ended the import.
     Discarded(MoveId, Option<ImportProblem>),
 }
 
@@ -66,7 +66,7 @@ impl StagedPiece {
     }
 }
 
-/// The events that `command` has caused, which has turned the store `before` into `after`.
+/// The events that `command` caused. `before` and `after` are the store before and after it.
 pub(super) fn events(before: &Store, command: &LogCommand, after: &Store) -> Vec<MoveEvent> {
     let Some(new) = after.ownership() else { return Vec::new() };
     let mut events = Vec::new();

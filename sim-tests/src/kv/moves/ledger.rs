@@ -1,8 +1,9 @@
 //! Who owns each slot, and how far each move has got, according to the committed entries of all
 //! clusters. The ledger refuses each step that the protocol does not allow (rule I18).
 //!
-//! A slot has exactly one record here, which only a release and the activation after it pass on. So
-//! if each cluster serves the slots that the ledger gives it, no slot has two owners or is lost.
+//! Each slot has exactly one owner here. The owner changes only through a release followed by an
+//! activation. So if each cluster serves the slots that the ledger gives it, no slot has two owners
+//! or is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ enum Destination {
 }
 
 impl Ledger {
-    /// The ledger of clusters that begin with this map.
+    /// Creates the ledger from the initial shard map.
     pub fn new(map: &ShardMap) -> Ledger {
         let record = |slot| {
             let owner = cluster_of(&map.owner(slot).expect("the map has the slot").id);

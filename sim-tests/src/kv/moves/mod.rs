@@ -3,14 +3,16 @@
 //! For each cluster, the checker has a store that applies each entry as soon as the first node has
 //! applied it. So these stores have the newest committed states. After each entry:
 //!
-//! - `events` finds the steps of moves that the entry has caused, and `ledger` checks that they are
-//!   allowed, and that the cluster serves exactly the slots that it owns.
+//! - `events` finds the steps of slot moves that the entry caused, and `ledger` checks that they
+//!   are allowed, and that the cluster serves exactly the slots that it owns.
 //! - At an activation, `contents` compares keys and leases with those of the source at the freeze.
-//!   Each write with a retry key is repeated in both states, and has to get the same answer.
+//!   Each write with a retry key is retried on the source and on the destination, and has to get
+//!   the same answer from both.
 //! - `speed` checks the speed limit.
-//! - A write is carried out only in slots that accept it, and is refused or held only in others.
+//! - A write may be carried out only if its slots accept writes. It may be refused or held only if
+//!   they do not.
 //!
-//! That all moves end after the faults is checked by `sharding::check_moves_ended`.
+//! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 
 mod contents;
 mod events;
@@ -60,7 +62,7 @@ pub(super) struct MoveChecker {
 struct ClusterState {
     store: SharedStore,
     speed: Speed,
-    /// The slot of each lease that the cluster has had, by its id.
+    /// By lease id: the slot of each lease that the cluster has ever had.
     lease_slots: BTreeMap<u64, Slot>,
     /// The parts of the log in which requests may have had to wait.
     holds: Vec<Hold>,
@@ -68,7 +70,7 @@ struct ClusterState {
     import_term: Term,
 }
 
-/// The entries during which some slots were frozen or imported.
+/// A range of log entries during which some slots were frozen or being imported.
 struct Hold {
     id: MoveId,
     slots: Vec<Slot>,
@@ -76,7 +78,7 @@ struct Hold {
     end: Option<Index>,
 }
 
-/// The source of a move at the freeze.
+/// The state of a move's source cluster at the moment when it froze the slots.
 struct FrozenSlots {
     store: Store,
     contents: Contents,
@@ -106,7 +108,7 @@ impl MoveChecker {
         }
     }
 
-    /// Checks the entry that was just added to the history, and notes there what it has caused.
+    /// Checks the entry that was just added to the history, and records its effects in the history.
     pub fn applied(&mut self, history: &mut History) -> CheckResult {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.at.cluster, entry.applied.time);
@@ -166,8 +168,8 @@ impl MoveChecker {
         }
     }
 
-    /// Checks that a request has waited for a move only if one of its slots was moving in one of
-    /// the states from the entry `since` to the entry `until`.
+    /// Checks that a request had a reason to wait for a move: one of its slots must have been
+    /// moving at some point between the entries `since` and `until`.
     pub fn held(
         &self,
         cluster: Cluster,
@@ -194,8 +196,8 @@ impl MoveChecker {
         })
     }
 
-    /// Checks that a client's command is carried out only if the cluster accepts it in all its
-    /// slots, and is refused as being in the wrong cluster only if not.
+    /// Checks a client's command. It may be carried out only if all its slots accept writes in this
+    /// cluster. It may be refused with `WrongCluster` only if one of them does not.
     fn check_write(
         &mut self,
         cluster: Cluster,
@@ -224,7 +226,8 @@ impl MoveChecker {
         })
     }
 
-    /// Checks the slots of a cluster, and that it still has the keys that nobody else serves yet.
+    /// Checks the state of each slot in a cluster. Also checks that the cluster keeps released keys
+    /// until the destination serves them.
     fn check_slots(&mut self, cluster: Cluster, store: &Store) -> CheckResult {
         let Some(ownership) = store.ownership() else { return Ok(()) };
         for slot in self.map.slots().all() {
@@ -239,7 +242,8 @@ impl MoveChecker {
         })
     }
 
-    /// Follows an event that the ledger has allowed, and checks what the ledger does not know.
+    /// Updates this checker after an event that the ledger has allowed, and runs the checks that
+    /// the ledger does not cover.
     fn follow(
         &mut self,
         now: Time,
@@ -292,7 +296,8 @@ impl MoveChecker {
         Ok(())
     }
 
-    /// Compares the destination of a move after the activation with its source at the freeze.
+    /// Checks that a move's destination, just after activation, has what the source had when it
+    /// froze the slots.
     fn check_arrival(&mut self, now: Time, id: &MoveId) -> CheckResult {
         let mut source = self.frozen.remove(id).expect("the ledger has seen the release");
         let to = cluster_of(&id.to);

@@ -1,7 +1,7 @@
-//! Checks that a destination keeps the speed limit of the shard map (rule I18).
+//! Checks that a destination obeys the speed limit of the shard map (rule I18).
 //!
-//! Only the times at which pieces are applied are known here. A leader fetches a piece after the
-//! one before it was applied, which gives a lower bound for when it may fetch the next one.
+//! Only the times at which pieces are applied are known here. A leader fetches a piece only after
+//! the previous piece was applied. This gives a lower bound for the time of each fetch.
 
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ impl Speed {
         now < self.allowed_at
     }
 
-    /// Checks a piece that was applied now. A new leader begins to count again, and pieces with
-    /// changes do not have to wait.
+    /// Checks a piece that was applied now. The count restarts with each new leader. The limit does
+    /// not delay catch-up pieces, which contain keys that changed during the copy.
     pub fn staged(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
         let last = self.last.replace((term, now));
         let Some((_, fetched_after)) = last.filter(|it| it.0 == term && self.limit != 0) else {

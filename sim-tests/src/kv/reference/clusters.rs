@@ -1,8 +1,8 @@
 //! The reference stores of all clusters, and what passes between them when slots move.
 //!
-//! The history says at which entries the steps of a move have taken effect, and rule I18 checks
-//! that they were allowed. What a step does to keys, leases and revisions is modelled here, without
-//! the data in the pieces: the destination gets what the source had when it froze the slots.
+//! The history says at which entry each step of a move took effect, and rule I18 checks that the
+//! step was allowed. This module models what a step does to keys, leases and revisions. It ignores
+//! the data in the pieces: the destination simply gets what the source had when it froze the slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::plan::Cluster;
 #[derive(Default)]
 pub(in crate::kv) struct References {
     clusters: BTreeMap<Cluster, Reference>,
-    /// The saved answers to writes, by retry key (idempotency key). All clusters share them, since
-    /// a write must be carried out once wherever its keys are.
+    /// The saved answers to writes, by retry key (idempotency key). All clusters share them,
+    /// because a write must be carried out only once, even if its keys move.
     answers: BTreeMap<Bytes, Answer>,
     moves: BTreeMap<MoveId, Parcel>,
 }
@@ -51,11 +51,12 @@ pub(super) struct Slots {
     is_shared: bool,
     served: BTreeSet<Slot>,
     frozen: BTreeSet<Slot>,
-    /// The ids of the leases in the import that is ready. They cannot be granted.
+    /// The ids of the leases in an import that is ready but not yet activated. No new lease may get
+    /// one of these ids.
     pub arriving_leases: BTreeSet<u64>,
 }
 
-/// What a move takes from the source to the destination.
+/// What a move carries from the source to the destination.
 #[derive(Default)]
 struct Parcel {
     slots: BTreeSet<Slot>,
@@ -64,7 +65,8 @@ struct Parcel {
     /// The revision of the source after the release.
     revision: u64,
     /// A key's own time to live starts again whenever the destination receives the key. For each
-    /// such key: the number of its lease there, and when it started.
+    /// such key: the number of its lease at the destination, and when the time to live last
+    /// started.
     restarted: BTreeMap<Bytes, (u64, Time)>,
 }
 
@@ -73,7 +75,8 @@ impl References {
         self.clusters.entry(cluster).or_default()
     }
 
-    /// Applies an entry. Fails if the entry ends a lease too early, or divides one.
+    /// Applies an entry. Fails if the entry ends a lease too early, or would split a lease's keys
+    /// between two clusters.
     pub fn apply(
         &mut self,
         entry: &LoggedCommand,
@@ -136,8 +139,8 @@ impl Reference {
         self.slots.as_ref().is_none_or(|it| it.served.contains(&it.map.slot(key)))
     }
 
-    /// Whether the cluster carries out a command as far as its keys are concerned. If `writes`,
-    /// they must not be frozen.
+    /// Whether the cluster serves all keys of a command. If `writes` is set, the keys must also not
+    /// be frozen.
     pub(super) fn accepts(&self, command: &LogCommand, writes: bool) -> bool {
         let Some(slots) = &self.slots else { return true };
         routing_keys(command).iter().all(|key| match key {
@@ -195,7 +198,7 @@ impl Reference {
         Ok(())
     }
 
-    /// The keys and leases leave without events, and the revision rises by one.
+    /// Removes the moved keys and leases without watch events, and increments the revision.
     fn release(&mut self, parcel: &mut Parcel) {
         let Slots { map, served, frozen, .. } = self.slots_mut();
         served.retain(|slot| !parcel.slots.contains(slot));
@@ -207,7 +210,7 @@ impl Reference {
         parcel.revision = self.revision;
     }
 
-    /// The keys arrive with their revisions, and each lease with an id gets its full time.
+    /// Adds the moved keys, which keep their revisions. The TTL of each lease with an id restarts.
     fn activate(&mut self, parcel: Parcel, now: Time) -> Result<(), Inconsistency> {
         self.slots_mut().served.extend(parcel.slots);
         self.slots_mut().arriving_leases.clear();

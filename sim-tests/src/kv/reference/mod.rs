@@ -45,7 +45,7 @@ pub(super) struct Reference {
 struct Lease {
     /// The id that clients use. 0 if the lease only implements the TTL of a single key.
     id: u64,
-    /// The key whose slot the lease moves with.
+    /// The key that determines the lease's slot. The lease moves with that slot.
     home: Bytes,
     ttl: Duration,
     keys: BTreeSet<Bytes>,

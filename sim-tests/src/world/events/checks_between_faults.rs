@@ -23,7 +23,7 @@ pub(in crate::world) struct Calm {
     /// How many faults had been injected when the period began.
     faults: u64,
     /// Whether all members followed one leader at some check during the period.
-    was_led: bool,
+    had_leader: bool,
     /// The commit index of the cluster, and the applied index of each node, when the period began.
     committed: Index,
     applied: Vec<(Machine, Index)>,
@@ -48,7 +48,7 @@ impl<A: App> World<A> {
                 continue;
             }
             let mut calm = before.unwrap_or_else(|| self.calm_from_now(cluster, members));
-            calm.was_led |= self.is_led(members);
+            calm.had_leader |= self.is_led(members);
             if calm.since + within <= self.now {
                 self.marks.hit(Mark::CheckedBetweenFaults);
                 if let Some(what) = self.not_healed(&calm) {
@@ -62,8 +62,8 @@ impl<A: App> World<A> {
         self.schedule(longest, Event::CheckHealing);
     }
 
-    /// The machines of the members, or of the founders before there is a cluster. `None` while the
-    /// membership changes, or a member has lost its disk.
+    /// The machines of the members, or of the initial members if the cluster has not formed yet.
+    /// `None` if the membership is changing or a member has lost its disk.
     fn settled_members(&self, cluster: Cluster) -> Option<MachineSet> {
         let memberships = &self.memberships[usize::from(cluster.0)];
         if memberships.is_empty() {
@@ -101,7 +101,7 @@ impl<A: App> World<A> {
         Calm {
             since: self.now,
             faults: self.counts.faults,
-            was_led: false,
+            had_leader: false,
             committed: Index(self.progress[usize::from(cluster.0)].committed),
             applied: applied.collect(),
             members,
@@ -115,7 +115,7 @@ impl<A: App> World<A> {
     /// Describes the problem that remains at the end of a calm period; `None` if the cluster has
     /// healed.
     fn not_healed(&self, calm: &Calm) -> Option<String> {
-        if !calm.was_led {
+        if !calm.had_leader {
             return Some("the nodes do not follow one leader".to_owned());
         }
         let machines = || calm.applied.iter().map(|(machine, _)| *machine);

@@ -62,7 +62,7 @@ impl<A: App> World<A> {
         let fault = self.plan.faults[number].what;
         let target = fault.target();
         let on = target.and_then(|target| self.resolve_target(target));
-        // A change of the shard map does not end a period without faults.
+        // A change of the shard map is not counted as a fault, so it does not end a calm period.
         self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
         self.emit(TraceEvent::Fault { number, fault: &fault, on });
         if target.is_some() && on.is_none() {

@@ -1,4 +1,4 @@
-//! The end of the faults. All of them are reverted, and then each cluster is checked twice:
+//! The end of the fault phase. All faults are reverted, and then each cluster is checked twice:
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
 //!    if the voters are changing.
@@ -6,7 +6,8 @@
 //!    of the membership has to end, every member has to catch up, and removed nodes must not
 //!    disrupt the cluster.
 //!
-//! If there are several clusters, all moves of keys between them then have to end (`sharding.rs`).
+//! If there are several clusters, `sharding.rs` then checks that all moves of keys between them
+//! finish.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const LEADER_WITHIN: u32 = 10;
 /// whatever the nodes outside the quorum do.
 const STABLE_FOR: u32 = 5;
 
-/// The bandwidth of the slowest links, in bytes per second.
+/// The lowest bandwidth that a link can have after the faults, in bytes per second.
 const SLOWEST_LINK: u64 = 50_000;
 
 /// Extra time for the second check, because adding a node takes several steps: the node finds a
@@ -53,7 +54,7 @@ pub(in crate::world) struct Recovery {
     cluster: Cluster,
     /// The machines that keep running normally. The others are down, or receive no messages.
     machines: MachineSet,
-    /// Whether this is the second check: all machines run.
+    /// Whether this is the second check, in which all machines run.
     is_second_check: bool,
     liveness: Liveness,
     /// Whether a probe is in progress. A probe is a request that tests whether the cluster serves:
@@ -391,7 +392,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The machines that run normally, without those whose nodes are not members any more.
+    /// The machines of `recovery`, except those whose nodes are no longer members.
     fn serving_machines(&self, recovery: &Recovery) -> MachineSet {
         let membership = self.membership_of_leader(recovery.cluster);
         let serves = |machine: &Machine| {

@@ -82,9 +82,9 @@ impl<A: App> World<A> {
     }
 
     /// Checks rule I21 (see `rules.rs`): a node forms a cluster only after every other member has
-    /// agreed to form the same cluster. An agreement counts only if it was given after the set of
-    /// nodes known to this node last changed, because the other node may have learned of more nodes
-    /// since an older answer.
+    /// agreed to form the same cluster. An agreement counts only if it is newer than the last
+    /// change to the set of nodes that this node knows. An older answer may be outdated, because
+    /// the other node may have learned of more nodes since.
     fn check_agreement(
         &mut self,
         machine: Machine,
@@ -140,8 +140,8 @@ impl<A: App> World<A> {
                 Ok(hello)
             }
             Process::Running(running) => {
-                // Report the committed membership: a node that sees itself listed joins, so that
-                // membership must never be truncated.
+                // Report only the committed membership. A node joins as soon as it sees itself
+                // listed, so the reported membership must never be truncated from the log.
                 let members = running.replica.raft().log().committed_membership().members();
                 let set = members.map(|(node_id, member)| Identity {
                     node_id,

@@ -113,8 +113,8 @@ impl<A: App> World<A> {
         self.send_admin_request(machine, |id| Input::ChangeMembership { id, change, deadline });
     }
 
-    /// If this process has no cluster yet but has found a member of one, it asks that member to be
-    /// added.
+    /// If this process has no cluster yet but has found a member of one, sends that member a
+    /// request to join.
     pub(super) fn ask_for_admission(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -217,7 +217,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Whether the disk of this machine is that of a member.
+    /// Whether the disk of this machine holds the data of a member.
     pub(super) fn has_member_data(&self, machine: Machine) -> bool {
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         memberships.contain(NodeId(fresh_id(machine, self.hosts[machine].wipes)))

@@ -14,7 +14,7 @@ use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::Event;
 
 impl<A: App> World<A> {
-    /// Sends a packet that arrives with the delay `after`.
+    /// Sends a packet. `after` is the delay until it arrives.
     pub(super) fn send_packet(&mut self, after: Duration, packet: Packet<A>) {
         let number = self.free_packets.pop().unwrap_or_else(|| {
             self.packets.push(None);

@@ -15,8 +15,9 @@ use crate::world::{Phase, World};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// How long the last moves may take, as a multiple of an election timeout and a sync. That is about
-/// the time of one step on the slowest links, and the smallest moves and pieces take hundreds.
+/// How long the last moves may take, in steps. A step counts as one election timeout plus one sync,
+/// which is about what it takes on the slowest links. With the smallest moves and pieces, hundreds
+/// of steps are needed.
 const MOVES_END_WITHIN: u32 = 1000;
 
 impl<A: App> World<A> {
@@ -65,7 +66,7 @@ impl<A: App> World<A> {
         Some(newest.replica.state().inner())
     }
 
-    /// Begins the last check of a run in which all clusters have recovered.
+    /// Begins the last check, after all clusters have recovered: the remaining moves have to end.
     pub(super) fn await_last_moves(&mut self) {
         let step = self.plan.settings.election_timeout_min + self.plan.disk.sync_max;
         self.phase = Phase::LastMoves(self.now + step * MOVES_END_WITHIN);

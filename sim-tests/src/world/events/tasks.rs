@@ -1,7 +1,7 @@
-//! Carries out the steps of the tasks of leaders and operators.
+//! Runs the tasks of leaders and operators, step by step.
 //!
-//! Each step has a [`CallId`] of its own, so its result comes the same way as that of a call, and
-//! the late result of an earlier step finds no receiver.
+//! Each step gets a new [`CallId`], so its result is delivered in the same way as the result of a
+//! call. A late result of an earlier step is ignored, because no task waits for that id any more.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// An operator begins to change the shard map, unless some cluster does not have one yet.
+    /// An operator begins to change the shard map, provided that every cluster already has a map.
     pub(super) fn start_operator_task(&mut self, change: MapChange) {
         if 1 < self.plan.clusters
             && self.clusters_know_their_keys()
@@ -117,7 +117,8 @@ impl<A: App> World<A> {
         id
     }
 
-    /// `None` unless the node on this machine leads, and has committed an entry of its term.
+    /// The current leadership of the node on this machine. `None` if the node is not the leader,
+    /// has not committed an entry of its term yet, or is stopping.
     pub(super) fn leadership(&self, machine: Machine) -> Option<Leadership> {
         let host = &self.hosts[machine];
         let running = host.running().filter(|running| running.stop_deadline.is_none())?;
@@ -125,7 +126,8 @@ impl<A: App> World<A> {
         Some(Leadership { machine, incarnation: host.incarnation, term })
     }
 
-    /// A machine of the cluster that has served the task before, or else a random one.
+    /// Picks a machine of the cluster: one that answered the task's last request to it if possible,
+    /// otherwise a random one.
     fn machine_to_ask(&mut self, cluster: Cluster, reliable: MachineSet) -> Machine {
         let machines: Vec<Machine> = self.plan.machines_of(cluster).collect();
         let known = machines.iter().copied().find(|machine| reliable.contains(*machine));
@@ -152,7 +154,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// An operator does not use the links between the machines.
+    /// Hands the request directly to the node: an operator does not use the links between the
+    /// machines.
     fn ask_as_operator(&mut self, id: CallId, to: Machine, request: A::Request, timeout: Duration) {
         let host = &self.hosts[to];
         if host.running().is_none() || self.now < host.paused_until {

@@ -45,7 +45,8 @@ impl<A: App> World<A> {
                 }
                 TriggeredFault::Rot(rot) => self.rot(machine, rot, FileKind::Snapshot),
                 TriggeredFault::Pause(lasts) => {
-                    // This ends a period without faults, even if no check notices the pause.
+                    // Count the pause as a fault, so that it ends a calm period even if it is over
+                    // before the next check (see `checks_between_faults.rs`).
                     self.counts.faults += 1;
                     self.pause(machine, lasts);
                 }
@@ -53,8 +54,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// If one of these machines leads, and its state shows a move at this step: the leader of the
-    /// cluster that has this role in the move.
+    /// Looks among the given machines for a leader whose state shows a move at `step`. Returns the
+    /// leader of the cluster that has `role` in that move.
     fn leader_in_move(&self, among: MachineSet, step: MoveStep, role: MoveRole) -> Option<Machine> {
         let mut leaders = among.iter().filter(|machine| self.leadership(*machine).is_some());
         leaders.find_map(|machine| {

@@ -73,7 +73,8 @@ use crate::store::query::{Query, SortBy};
 /// results.
 pub(crate) const TRANSACTION: u8 = 10;
 
-/// The start or end of a range can be just after a key: that key and a zero byte.
+/// A range bound can be one byte longer than a key: "just after this key" is written as the key
+/// plus a zero byte.
 const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 
 /// The first byte of a compaction.

@@ -31,7 +31,7 @@ use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::ownership::WrongCluster;
 use crate::store::query::Query;
 
-/// The maximum size of a transaction, in bytes, without its largest value. Each operation and
+/// The maximum size of a transaction, in bytes, not counting its largest value. Each operation and
 /// compare counts as at least `OPERATION_BYTES_MIN`.
 pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
@@ -196,7 +196,7 @@ pub enum Reply {
     Malformed(Malformed),
     /// Some of the keys belong to another cluster. Nothing was changed.
     WrongCluster(WrongCluster),
-    /// This cluster follows the shard map of the command.
+    /// The command's shard map is now in use in this cluster.
     MapSet {
         /// The epoch of the shard map.
         epoch: Epoch,
@@ -205,11 +205,11 @@ pub enum Reply {
     },
     /// The shard map was rejected; the previous one stays in use.
     MapRefused(Box<MapRefused>),
-    /// How far a move has got after a step at its source; `None` if the source does not know it.
+    /// The state of a move after a step at its source; `None` if the source does not know the move.
     Export(Option<ExportState>),
-    /// Whether a step at the destination of a move took effect, or any keys were left to drop.
+    /// The result of a step at the destination of a move, or of a `Drop` step.
     Import {
-        /// False if the step was repeated or came too late.
+        /// False if the step was repeated or came too late, or if there were no keys to drop.
         changed: bool,
     },
 }
@@ -364,14 +364,14 @@ impl Command {
         ranges
     }
 
-    /// Whether the transaction mixes slots that several clusters may own. No cluster can execute
-    /// such a transaction in one step.
+    /// Whether the transaction may span several clusters: the slots are shared among clusters, and
+    /// `mixes_slots` holds. No cluster can execute such a transaction in one step.
     pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
         ownership.is_shared() && self.mixes_slots()
     }
 
-    /// Whether the transaction combines a range that can span several slots of the shard map with
-    /// any other compare or operation.
+    /// Whether the transaction has a range that can span several slots, plus at least one other
+    /// compare or operation.
     pub(crate) fn mixes_slots(&self) -> bool {
         let mut routing_keys = Vec::new();
         self.add_routing_keys(&mut routing_keys);
@@ -460,7 +460,7 @@ impl Command {
     }
 }
 
-/// The size of a transaction for [`TRANSACTION_BYTES_MAX`].
+/// The size of a transaction, as counted against [`TRANSACTION_BYTES_MAX`].
 struct Weight {
     /// `OPERATION_BYTES_MIN` for each compare and operation, and the size of all values.
     estimated_bytes: usize,

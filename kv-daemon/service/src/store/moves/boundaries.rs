@@ -1,4 +1,4 @@
-//! The revisions at which slots came to this cluster or left it.
+//! The revisions at which slots arrived at this cluster or left it.
 //!
 //! The history of a slot does not move with it: the source keeps the changes up to the revision at
 //! which it released the slot, and the destination begins at a higher revision. A watch that has
@@ -51,7 +51,7 @@ impl Boundaries {
         self.last = revision;
     }
 
-    /// Forgets which slots have moved, once the history begins after the last one.
+    /// Forgets the per-slot records once the last move is older than the history.
     pub fn forget_before(&mut self, oldest_revision: u64) {
         if self.last < oldest_revision && !self.slots.is_empty() {
             self.slots = Arc::default();
@@ -68,13 +68,13 @@ impl Store {
         boundary.copied().unwrap_or_default()
     }
 
-    /// Whether a key's slot has come or left after this revision.
+    /// Whether a key's slot has arrived or left after this revision.
     pub(in crate::store) fn has_moved_since(&self, key: &[u8], revision: u64) -> bool {
         revision < self.moves.boundaries.last && revision < self.last_move_of(key)
     }
 
-    /// The last revision at which a slot that may have keys in this range came or left. It may be
-    /// 0 if that was before the history begins.
+    /// The revision of the last move of any slot that can have keys in `range`. May be 0 if that
+    /// move is older than the history.
     pub(in crate::store) fn last_move_in(&self, range: &KeyRange) -> u64 {
         routing_key(range).map_or(self.moves.boundaries.last, |key| self.last_move_of(key))
     }

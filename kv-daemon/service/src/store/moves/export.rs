@@ -20,14 +20,16 @@ use crate::store::{Store, codec};
 /// millisecond.
 const PIECE_ITEMS_MAX: usize = 1000;
 
-/// How many keys or answers are looked at for one piece, most of them in other slots.
+/// The maximum number of keys or answers scanned for one piece. Most of them belong to slots that
+/// are not moving.
 const PIECE_VISITED_MAX: usize = 100_000;
 
 /// The size counted for each key of a piece, in addition to its name and its value.
 const RECORD_BYTES: usize = 20;
 
-/// How many more changed keys than keys of the whole store a move may note. Only keys that are
-/// created and deleted again can reach this limit, and only if the move makes no progress.
+/// An export is cancelled if its list of changed keys is longer than the store's key count by more
+/// than this. That can only happen if many keys are created and deleted again while the move makes
+/// no progress.
 const EXTRA_CHANGES_MAX: usize = 1_000_000;
 
 /// The keys of an export that have changed since it began. Changes are numbered from 1, and each
@@ -75,7 +77,7 @@ impl From<ChangedKeys> for StoredChanges {
 }
 
 impl Store {
-    /// How far a move from this cluster has got; `None` if the cluster has not heard of it.
+    /// The state of a move from this cluster; `None` if the cluster has not heard of it.
     pub(crate) fn export_state(&self, id: &MoveId) -> Option<ExportState> {
         self.ownership.as_ref()?.export_state(id)
     }
@@ -93,7 +95,7 @@ impl Store {
                 }
             }
             ExportStep::Freeze => {
-                // A lease may have got more keys since the export began.
+                // More keys may have been attached to a lease since the export began.
                 let (tied, slots) = (self.slots_tied_by_leases(), self.exported_slots(id));
                 self.change_ownership(None, |it| match slots.iter().find_map(|it| tied.get(it)) {
                     Some(lease) => it.cancel(id, CancelReason::Lease(*lease)),
@@ -141,8 +143,8 @@ impl Store {
     }
 
     /// Reads the piece of an open export that begins at `from`, with about `bytes_max` bytes or a
-    /// single larger record. `None` if the export is not open. The piece after the last key visits
-    /// all keys of the store.
+    /// single larger record. `None` if the export is not open. The piece that reaches the last key
+    /// also scans the whole store, to compute the digest.
     pub(crate) fn read_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Bytes> {
         let state = self.export_state(id).filter(|state| state.is_open())?;
         let (ownership, changed) = (self.ownership.as_deref()?, self.moves.changed.get(&id.to)?);
@@ -200,9 +202,9 @@ impl Store {
         self.leases.with_ids().filter(move |(_, lease)| is_in(lease))
     }
 
-    /// The slots that cannot move, each with the id of a lease that is the reason. A lease is
-    /// renewed in one cluster, so its keys have to stay together with it. That is certain only for
-    /// keys in the slot of its routing key.
+    /// The slots that cannot move, each with the id of a lease that prevents it. A lease is renewed
+    /// in one cluster, so all its keys must stay in that cluster. So if a lease has a key outside
+    /// the slot of its routing key, neither slot can move.
     fn slots_tied_by_leases(&self) -> BTreeMap<Slot, u64> {
         let mut tied = BTreeMap::new();
         let Some(ownership) = &self.ownership else { return tied };
@@ -239,8 +241,8 @@ impl PieceReader<'_> {
             }
             last = Some(key);
         }
-        // The digest is computed here, so that the last piece can derive it from the changes while
-        // writes wait.
+        // Compute the full digest now, while writes still run. The last piece is read while writes
+        // are blocked, and then only has to apply `digest_change` to it.
         let moving = store.map.iter().filter(|(key, _)| self.is_moving(key));
         let digest = moving.fold(0, |digest, (key, stored)| {
             digest ^ digest_of(key.as_bytes(), stored, store.own_ttl_ms(key.as_bytes()))
@@ -290,7 +292,8 @@ impl PieceReader<'_> {
         fits
     }
 
-    /// Takes room for an item. The first item always fits.
+    /// Reserves room in the piece for an item, and returns whether it fits. The first item always
+    /// fits.
     fn take(&mut self, bytes: usize) -> bool {
         let items = self.piece.records.len() + self.piece.answers.len();
         let fits = items == 0 || (items < PIECE_ITEMS_MAX && bytes <= self.bytes_left);

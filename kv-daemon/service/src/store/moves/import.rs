@@ -23,11 +23,12 @@ pub(super) struct Staged {
     progress: ImportProgress,
     /// The XOR of the digests of the keys.
     digest: u64,
-    /// They are granted when the slots are served, so that they begin with their full time.
+    /// The arriving leases. They are granted only when this cluster starts to serve the slots, so
+    /// that they begin with their full time to live.
     leases: Vec<MovedLease>,
 }
 
-/// How far an import has got.
+/// The progress of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportProgress {
     /// Where the next piece begins.
@@ -36,7 +37,7 @@ pub struct ImportProgress {
     pub is_up_to_date: bool,
 }
 
-/// What a cluster has imported in its whole life.
+/// Totals over all imports of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportTotals {
     /// The number of moves that were completed.
@@ -47,7 +48,7 @@ pub struct ImportTotals {
     pub keys: u64,
     /// The size of all pieces.
     pub bytes: u64,
-    /// The last move that has ended, if it failed.
+    /// The most recently ended move and why it failed; `None` if it succeeded.
     pub problem: Option<(MoveId, ImportProblem)>,
 }
 
@@ -98,7 +99,7 @@ impl Moves {
 }
 
 impl Store {
-    /// How far the open import has got.
+    /// The progress of the open import.
     pub fn import_progress(&self) -> ImportProgress {
         self.moves.staged.as_ref().map(|staged| staged.progress.clone()).unwrap_or_default()
     }
@@ -113,8 +114,8 @@ impl Store {
     }
 
     /// Adds the next piece of the open import. Any other piece is ignored. If the piece cannot be
-    /// added, the import is discarded. That needs no word from the source: it releases the slots
-    /// only after the last piece was added.
+    /// added, the import is discarded. That is safe without asking the source, because the source
+    /// releases the slots only after the last piece was added.
     pub(super) fn stage(&mut self, id: &MoveId, bytes: &[u8], index: Index) -> bool {
         let Some(ownership) = self.ownership.clone() else { return false };
         if ownership.import().is_none_or(|import| import.id != *id || import.is_ready()) {
@@ -143,7 +144,8 @@ impl Store {
         self.moves.source_revision = self.moves.source_revision.max(revision);
         let mut digest = self.moves.staged.as_ref().map_or(0, |staged| staged.digest);
         for (key, record) in records {
-            // The first time that a key is sent, this cluster does not have it.
+            // After the first pass over all keys, a record may replace an earlier copy. Remove that
+            // copy first.
             if next.has_all_keys() {
                 digest ^= self.digest_of_key(key.as_bytes());
                 self.remove_hidden(key.as_bytes());
@@ -160,8 +162,8 @@ impl Store {
         Ok(())
     }
 
-    /// Adds a key that this cluster does not serve yet, and returns its digest. A time to live of
-    /// its own starts now, which is later than it started at the source.
+    /// Adds a key that this cluster does not serve yet, and returns its digest. If the key has its
+    /// own time to live, that time restarts now, so the key never expires early.
     fn insert_hidden(&mut self, key: Key, record: MovedRecord) -> u64 {
         let MovedRecord { mut stored, ttl_ms } = record;
         let digest = digest_of(key.as_bytes(), &stored, ttl_ms);
@@ -179,7 +181,8 @@ impl Store {
         digest
     }
 
-    /// Checks the end of the last piece, and makes the import ready. Returns the leases that move.
+    /// Checks the `Ending` of the last piece, and makes the import ready. Returns the leases that
+    /// move.
     fn check_ending(
         &mut self,
         ending: Ending,

@@ -8,8 +8,8 @@
 //! - `boundaries`: both remember at which revision a slot came or left, because its history stays
 //!   with the source.
 //!
-//! No step adds or removes many keys at once, so other keys are served all the time. A command is
-//! the byte 11, followed by a [`MoveCommand`] in the format of `store::codec`.
+//! No step adds or removes many keys at once, so other keys stay available throughout. In the log,
+//! a command is the byte 11, followed by a [`MoveCommand`] in the format of `store::codec`.
 
 pub(crate) mod boundaries;
 mod export;
@@ -39,13 +39,14 @@ use super::{Store, codec};
 /// The first byte of a [`MoveCommand`].
 pub(crate) const MOVE: u8 = 11;
 
-/// How many keys one [`MoveCommand::Drop`] looks at, and how many it drops, at most. Each takes
-/// about half a millisecond, during which reads wait.
+/// The maximum number of keys that one [`MoveCommand::Drop`] scans, and the maximum that it drops.
+/// Each limit corresponds to about half a millisecond, during which reads wait.
 const DROP_VISITED_MAX: usize = 10_000;
 const DROPPED_MAX: usize = 500;
 
-/// How far the revision rises when a cluster takes over slots from a forgotten one, whose revision
-/// is unknown. No condition or watch from before may match the new keys.
+/// How far the revision rises when a cluster takes over slots from a forgotten (permanently lost)
+/// cluster. That cluster's revision is unknown, so the jump must be large enough that no earlier
+/// condition or watch matches the new keys.
 const FORGOTTEN_REVISIONS: u64 = 1 << 32;
 
 /// A step of a move, as an entry in the log.
@@ -88,7 +89,7 @@ pub enum ExportStep {
 pub(crate) struct Moves {
     /// The changes in the slots of each open export, by its destination.
     changed: BTreeMap<MemberId, ChangedKeys>,
-    /// How far the open import has got.
+    /// The state of the open import.
     staged: Option<Arc<Staged>>,
     /// The last key that [`MoveCommand::Drop`] has looked at.
     dropped_up_to: Option<Key>,
@@ -112,8 +113,9 @@ impl MoveCommand {
         decoded.map_err(|why| Malformed::new(format!("command to move slots: {why}")))
     }
 
-    /// Whether the command is applied in place. These commands change keys all over the B-tree, so
-    /// on a clone of the store they would copy a tree node for each key.
+    /// Whether the command is applied to the store in place, instead of to a clone. `Stage` and
+    /// `Drop` change keys all over the B-tree, so on a clone they would copy a tree node for each
+    /// key.
     pub(super) fn is_short(&self) -> bool {
         match self {
             MoveCommand::Stage(_, piece) => piece.len() <= 1 << 20,
@@ -152,8 +154,8 @@ impl Store {
         Reply::Import { changed }
     }
 
-    /// Whether [`MoveCommand::Drop`] has something to do. A cluster that was forgotten keeps its
-    /// keys, because nobody else has them.
+    /// Whether [`MoveCommand::Drop`] has something to do. A cluster that was removed from the map
+    /// as lost (`kv carp forget`) keeps its keys, because nobody else has them.
     pub(crate) fn has_keys_to_drop(&self) -> bool {
         let has_keys = |it: &Ownership| it.is_member() && 0 < it.count(SlotState::Dropping);
         self.ownership.as_deref().is_some_and(has_keys)
@@ -177,8 +179,8 @@ impl Store {
                 self.moves.dropped_up_to = None;
             }
         }
-        // A cluster that gets its first map has no keys in the slots that it loses. So without a
-        // history, nothing changes for readers.
+        // A cluster that gets its first map has no keys in the slots that it loses. If it has no
+        // history either, readers see no difference, so no departure is recorded.
         if before.is_none() && self.history.len() == 0 {
             left.clear();
         }
@@ -212,8 +214,8 @@ impl Store {
         result
     }
 
-    /// Looks at the next keys, and drops those whose slots are being dropped. Returns whether there
-    /// was anything to do.
+    /// Scans the next batch of keys, and removes those whose slot is in the state `Dropping`.
+    /// Returns whether there was anything to do.
     fn drop_keys(&mut self) -> bool {
         let Some(ownership) = self.ownership.clone().filter(|_| self.has_keys_to_drop()) else {
             return false;

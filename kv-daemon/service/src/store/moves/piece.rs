@@ -1,7 +1,7 @@
 //! The pieces in which the data of moving slots is sent, in the format of `store::codec`.
 //!
 //! The first pieces contain all keys of the slots, in order. They are read at different times, so
-//! together they are no consistent picture. The later pieces contain the keys that have changed
+//! they do not form a consistent snapshot. The later pieces contain the keys that have changed
 //! since the move began, and the answers kept for retries. The last piece is read after the slots
 //! were frozen. With it the destination has exactly the data of the source, which a digest
 //! confirms.
@@ -18,8 +18,8 @@ use crate::store::answers::{AnswerPosition, StoredAnswers, is_retry_key};
 use crate::store::leases::Lease;
 use crate::store::record::{COUNTER_MAX, Key, Stored};
 
-/// The largest revision or version that a source may supply. The destination counts on from there,
-/// and has to stay below what a snapshot can hold.
+/// The largest revision or version that a source may supply. The destination keeps incrementing
+/// these counters, and they must stay within what a snapshot can hold.
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
 
 /// The place in the data of a move at which a piece begins. The default is the beginning.
@@ -30,7 +30,7 @@ pub struct Cursor(pub(super) Position);
 pub(super) enum Position {
     #[default]
     Beginning,
-    /// Among all keys, after this one.
+    /// In the first pass over all keys, after this key.
     AfterKey(Key),
     /// All keys have been sent once.
     Changes {
@@ -88,7 +88,7 @@ impl Cursor {
 }
 
 impl Piece {
-    /// Whether a store can hold the data, and all of it belongs to keys that `is_moving`.
+    /// Whether the data is within the store's limits, and `is_moving` is true for all its keys.
     pub fn is_valid(&self, is_moving: impl Fn(&Key) -> bool) -> bool {
         let is_valid = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
             stored.is_possible_at(self.revision)

@@ -62,8 +62,8 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     }
 }
 
-/// Builds the level above these nodes: as few inner nodes as possible, whose numbers of children
-/// differ by at most one.
+/// Builds the level above these nodes: as few inner nodes as possible, with the children spread
+/// evenly among them.
 fn level_above<K, V, const WIDTH: usize>(
     nodes: Vec<(K, Node<K, V, WIDTH>)>,
 ) -> Vec<(K, Node<K, V, WIDTH>)> {

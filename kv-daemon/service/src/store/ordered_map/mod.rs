@@ -4,8 +4,8 @@
 //! copies only those nodes on the path to the changed entry that a view still shares. So a view
 //! never changes, and a map without views is changed in place. The store consists of such maps, so
 //! the memory per entry matters most, and leaves are kept as full as possible. All leaves of a map
-//! have the same size, as do all inner nodes, so the allocator can reuse the memory of a freed node
-//! for a new one.
+//! have the same allocation size, as do all inner nodes, so the allocator can reuse the memory of a
+//! freed node for a new one.
 //!
 //! ```text
 //!   inner      [ ..  m  .. ]           separators: "m" is above all keys on its left,
@@ -54,8 +54,8 @@ enum Node<K, V, const WIDTH: usize> {
     Inner(Arc<Inner<K, V, WIDTH>>),
 }
 
-/// How many siblings away a full node looks for free space before it is split. A larger value gives
-/// fuller nodes, but moves more entries.
+/// Before a full node is split, siblings up to this distance are checked for free space. A larger
+/// value gives fuller nodes, but moves more entries.
 const SIBLING_DISTANCE_MAX: usize = 2;
 
 type Leaf<K, V, const WIDTH: usize> = ArrayVec<(K, V), WIDTH>;

@@ -9,20 +9,23 @@ use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::Keys;
 use crate::store::moves::ImportProblem;
 
-/// Keys with the same tag are in the same slot. The lease for a tag has the id 1 + its index.
+/// Keys with the same tag are in the same slot. The lease for `TAGS[i]` has the id `i + 1`.
 const TAGS: [&str; 5] = ["{p}", "{q}", "{r}", "{s}", "{t}"];
 
 struct Model {
     clusters: Clusters,
-    /// Has applied each write that a cluster has accepted, once.
+    /// The reference: a single store that applies each write that any cluster accepts, exactly
+    /// once.
     single: Store,
     /// The writes with a retry key, each with its tag and its first reply.
     answered: Vec<(usize, Bytes, Reply)>,
-    /// All steps that importers have wanted. They may be carried out again at any time.
+    /// Every step that an importer has decided on, with its cluster. The test may repeat these
+    /// steps at any time.
     steps: Vec<(usize, Step)>,
-    /// For each tag a watch, the cluster that it reads, and the events that it has yet to return.
+    /// For each tag: a watch, the cluster that the watch reads from, and the events that it must
+    /// still return.
     watches: [(Watch, usize, VecDeque<Event>); 5],
-    /// The `mod_revision` that each key had last.
+    /// The last `mod_revision` seen for each key.
     revisions: BTreeMap<String, u64>,
 }
 
@@ -64,7 +67,8 @@ impl Model {
         }
     }
 
-    /// Lets the time to live of a key end in each cluster, also where the key is hidden.
+    /// Expires a key's TTL in every cluster, including clusters that hold the key but do not serve
+    /// it.
     fn expire(&mut self, tag: usize, number: usize) {
         let key = format!("{}{}", TAGS[tag], number % 3);
         let end = |store: &Store, term| {
@@ -95,7 +99,8 @@ impl Model {
         }
     }
 
-    /// A watch returns each change once and in order, or says that it cannot.
+    /// Checks that the watch for `tag` returns each change once and in order, or reports an
+    /// interruption.
     fn read_watch(&mut self, tag: usize) {
         let (watch, who, expected) = &mut self.watches[tag];
         let owner = self.clusters.owner(TAGS[tag]);

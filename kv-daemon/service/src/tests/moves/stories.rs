@@ -1,4 +1,5 @@
-//! Short stories about single rules. In each of them all slots move from `a` to `b`.
+//! Short scenarios that each test one rule of slot moves. In all of them, all slots move from
+//! cluster `a` to cluster `b`.
 
 use carp::Pace;
 use carp::moves::CancelReason;
@@ -19,7 +20,8 @@ use crate::tests::ownership::{call, failed, get, view};
 const FROZEN: Reply = Reply::WrongCluster(WrongCluster::Frozen);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Clusters that are about to move, and a key that is in the first move and has the value "1".
+/// Returns clusters whose first move has just begun, and a key with the value "1" in one of the
+/// slots of that move.
 fn with_key() -> (Clusters, String) {
     let mut clusters = Clusters::new();
     clusters.drain_a();
@@ -29,7 +31,7 @@ fn with_key() -> (Clusters, String) {
     (clusters, key)
 }
 
-/// A tag whose slot has this state in `b`.
+/// A hash tag, such as `{7}`, whose slot is in `state` in cluster `b`.
 fn tag_in(clusters: &Clusters, state: SlotState) -> String {
     (0..).map(|n| format!("{{{n}}}")).find(|tag| clusters.state(B, tag) == state).unwrap()
 }
@@ -97,8 +99,8 @@ fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
     let reply = clusters.apply(A, &once);
     clusters.import_until(B, &key, SlotState::Serving);
     assert_eq!(clusters.apply(B, &once), reply);
-    // A cluster without the answer must not say that the keys are in several clusters: the client
-    // would conclude that the transaction was not applied.
+    // A cluster that does not have the saved answer must not reply that the keys are in several
+    // clusters: the client would conclude that the transaction was not applied.
     (0..2).for_each(|_| [A, 2].into_iter().for_each(|who| clusters.sync_map(who)));
     assert_eq!(clusters.apply(2, &once), Reply::WrongCluster(WrongCluster::Elsewhere));
 }
@@ -137,7 +139,7 @@ fn a_watch_continues_at_the_destination_only_if_it_has_seen_everything_at_the_so
     let (mut watch, mut behind) = (watch_from(&key, 1), watch_from(&key, 1));
     clusters.import_until(B, &key, SlotState::Serving);
     clusters.put(B, &key, "2");
-    // The revision of the source goes on, but the watch must not take it along.
+    // The source's revision keeps rising, but the watch's position must not rise with it.
     let other = tag_in(&clusters, SlotState::Elsewhere);
     (0..5).for_each(|_| _ = clusters.put(A, &other, "x"));
     let (a, b) = (clusters.view(A), clusters.view(B));
@@ -346,7 +348,8 @@ fn a_write_waits_for_the_last_steps_of_a_move_and_a_read_of_a_frozen_key_does_no
     assert_eq!(step(&clusters, A, &mut proposed, ms(0), applied(FROZEN)), wait);
     let read = get(&key);
     assert_eq!(begin(&clusters, A, &read, 0).0, call::Step::Barrier);
-    // If the move does not go on, the destination lets the source decide, and the source gives up.
+    // If the move stalls, the destination forwards the write to the source, and the source
+    // eventually fails it.
     let gives_up = (failed(Reason::Moving, Some(Outcome::NotApplied)), ms(0) + LEADER_WAIT_MAX);
     for (who, expected) in [(A, gives_up), (B, (forward("a", 1), ms(100)))] {
         let ((mut next, mut call), mut now) = (begin(&clusters, who, &write, 0), ms(0));
@@ -386,7 +389,8 @@ fn a_damaged_piece_never_changes_the_data() {
     assert!(0 < failures);
 }
 
-/// Beyond `COUNTER_MAX`, a snapshot is refused, so the nodes could not start again.
+/// A snapshot with a revision above `COUNTER_MAX` is refused, so nodes with such a revision could
+/// not restart.
 #[test]
 fn no_source_drives_the_revision_beyond_what_a_snapshot_can_hold() {
     let (mut clusters, key) = with_key();

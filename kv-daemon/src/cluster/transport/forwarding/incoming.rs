@@ -26,11 +26,11 @@ use kv_service::request::{Failure, Outcome, Reason};
 /// How many requests of one connection may be in progress at a time. Further requests are answered
 /// with "busy".
 const IN_PROGRESS_MAX: usize = 4096;
-/// Connections with forwarded requests that one peer may have open.
+/// How many forwarding connections one peer may have open.
 const CONNECTIONS_MAX: usize = 4;
 /// How long a peer may pause in the middle of a request.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Bytes of answers that may be queued for one connection.
+/// The maximum total size of the answers queued for one connection.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Encoded answers that were not sent yet, with the ids of their requests.

@@ -45,8 +45,8 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 pub(in crate::cluster::transport) struct ForwardQueue {
     path: &'static str,
     link: PeerLink,
-    /// When the Raft streams with the peer are reopened because it stopped answering, this
-    /// connection may be stuck too. It is closed if nothing arrives on it within this time.
+    /// How long this connection may stay silent after the Raft streams with the peer had to be
+    /// reopened. After that, it is assumed to be stuck too, and is closed.
     silence_max: Duration,
     queue: Arc<SendQueue<QueuedRequest>>,
     /// The callers that wait for an answer, by the id of their request.
@@ -153,8 +153,8 @@ impl ForwardQueue {
         let this = self.clone();
         Box::new(move |queued, chunk| {
             let QueuedRequest { id, encoded, deadline, hops } = queued;
-            // A request without a caller is not sent. Any other request is marked as sent before
-            // its first byte is written.
+            // A request whose caller has stopped waiting is not sent. Any other request is marked
+            // as sent before its first byte is written.
             let mut callers = lock(&this.callers);
             let Some(caller) = callers.get_mut(&id) else { return };
             caller.is_sent = true;
@@ -248,8 +248,8 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
     requests.queue.set_readable(true);
 
     let mut buffer = BytesMut::new();
-    // Set when the Raft streams with the peer were reopened because it stopped answering. Unless
-    // data arrives by then, we assume that this connection is stuck too.
+    // A deadline, set when the Raft streams are reopened because the peer stopped answering. If no
+    // data arrives before it, we assume that this connection is stuck too.
     let mut give_up_at: Option<Instant> = None;
     loop {
         let silent_for_too_long = async {

@@ -106,7 +106,7 @@ impl WatchStream<'_> {
             }
             Err(Status { code, message }) => {
                 (response.watch_id, response.canceled) = (NO_WATCH, true);
-                // etcd sends the errors of gRPC as Go prints them, and clients compare this text.
+                // etcd formats gRPC errors the way Go prints them, and clients compare this text.
                 response.cancel_reason = match code {
                     Code::Unknown => message.into_owned(),
                     _ => format!("rpc error: code = {code:?} desc = {message}"),
@@ -133,7 +133,8 @@ impl WatchStream<'_> {
         Ok(wanted)
     }
 
-    /// Ends a watch, if it exists. `why` has the fields that tell the client the reason.
+    /// Ends a watch, if it exists. The fields of `why` are copied into the response, to tell the
+    /// client the reason.
     async fn cancel(&mut self, watch_id: i64, why: WatchResponse) -> Result<(), Status> {
         if self.watchers.remove(&watch_id).is_none() {
             return Ok(());

@@ -186,7 +186,7 @@ impl Watcher {
         Ok(Position::Before(next))
     }
 
-    /// Reads the events for one response. They are whole revisions, up to `last`.
+    /// Reads the events for one response: only complete revisions, and none after `last`.
     async fn read(
         &mut self,
         context: &Context,
@@ -197,8 +197,8 @@ impl Watcher {
         let (revision, wanted) = (self.watch.next().revision, self.wanted);
         if events.first().is_some_and(|first| first.id.revision == revision) {
             // The read has stopped inside the revision of its first event. A revision can have
-            // 100,000 events, so it is read in the background. It is read from its beginning, so
-            // that no events are kept while this call waits for its turn.
+            // 100,000 events, so it is read in the background. The events read so far are dropped
+            // and read again there, so that they take no memory while this call waits for its turn.
             drop(events);
             self.rewind(revision);
             let (open, store, mut watch) =
@@ -247,8 +247,8 @@ impl Drop for Watcher {
     }
 }
 
-/// Counts the events in the leading groups that fit into one response. The first group is always
-/// included, whatever its size.
+/// Takes groups from the front as long as they fit into one response, and returns their total
+/// number of events. The first group is always included, whatever its size.
 fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {

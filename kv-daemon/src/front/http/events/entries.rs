@@ -1,5 +1,5 @@
-//! Describes an entry of the log for `GET /events`. A description never contains a value, and names
-//! a key only to a client that may read it.
+//! Describes an entry of the log for `GET /events`. A description never contains a value. It
+//! contains a key only if the client may read that key.
 
 use bytes::Bytes;
 use raft_core::types::{Entry, Payload};
@@ -13,8 +13,9 @@ use kv_service::store::command::{Command, Keys, Operation};
 /// Larger commands are not decoded, because that would delay the other clients of this thread.
 const DECODED_BYTES_MAX: usize = 16 << 10;
 
-/// `{"index","term","kind"}`, and for commands `bytes` and, if they are about one key, `key`.
-/// `access` is `None` if clients need no token.
+/// Returns a JSON object with `index`, `term` and `kind`. A command that the client may see also
+/// has `bytes`, and a put or delete of one key also has `key`. `access` is `None` if clients need
+/// no token.
 pub fn describe(entry: &Entry, access: Option<&Access>) -> Value {
     let mut fields = Map::new();
     fields.insert("index".to_owned(), entry.position.index.0.into());
@@ -35,8 +36,8 @@ pub fn describe(entry: &Entry, access: Option<&Access>) -> Value {
     fields.into()
 }
 
-/// The kind of a command, and its key. A client that is limited to prefixes gets them only for
-/// transactions that it could have sent itself.
+/// The kind of a command and its key, or `None` if the client may not see the command. A client
+/// that is limited to key prefixes sees only transactions whose keys all lie within those prefixes.
 fn visible_command(
     bytes: &Bytes,
     access: Option<&Access>,

@@ -1,5 +1,6 @@
-//! Only the leader knows how far each member is. So that `GET /events` shows the same on every
-//! node, a follower asks the leader for its `/cluster/status`. All streams share each answer.
+//! Only the leader knows each member's replication progress. A follower therefore fetches the
+//! leader's `/cluster/status`, so that `GET /events` shows the same on every node. The answer is
+//! cached and shared by all streams.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use warp::http::{HeaderMap, Method};
 use crate::cluster::discovery;
 use crate::node::{KvNode, Serving};
 
-/// How long an answer is used. This limits the requests to the leader.
+/// How long an answer is cached. This limits the rate of requests to the leader.
 const FRESH_FOR: Duration = Duration::from_millis(200);
 /// How long streams wait for the leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,7 +45,8 @@ impl LeaderView {
     }
 }
 
-/// The request needs no token, because nodes that use tokens know each other by certificates.
+/// Fetches the leader's status. No token is sent: in a cluster that requires tokens, nodes
+/// authenticate each other with certificates.
 async fn ask(node: &KvNode, address: &str) -> Option<Value> {
     let (tls, path) = (node.tls.nodes.as_deref(), "/cluster/status");
     let (body, headers) = (Bytes::new(), HeaderMap::new());

@@ -1,9 +1,9 @@
-//! `GET /events`: what Raft does on this node, as server-sent events: changes of its role, new
-//! entries of its log, and the status of the cluster.
+//! `GET /events` streams this node's Raft activity as server-sent events: role changes, new log
+//! entries, and the status of the cluster.
 //!
-//! A stream samples the node a few times per second, and nothing notifies it. So writes do no work
-//! for streams, and a stream costs the same at any rate of writes. In return it skips entries under
-//! load: `/watch` is the endpoint that misses nothing.
+//! A stream polls the node a few times per second instead of being notified. So streams add no work
+//! to writes, and their cost does not depend on the write rate. The drawback is that a stream skips
+//! entries under load. Use `/watch` to get every change.
 
 mod entries;
 mod leader_view;
@@ -26,14 +26,15 @@ use crate::node::{KvNode, Serving};
 use crate::observe::status;
 use kv_service::request::{Failure, Reason};
 
-/// How many streams may be open on one node. Each has at most one request in the Raft node's queue
-/// for operators, and this leaves half of that queue free.
+/// How many streams may be open on one node. Each stream has at most one request in the Raft node's
+/// queue for administrative requests, so the streams fill at most half of that queue.
 const STREAMS_MAX: usize = 32;
-/// If clients need tokens, only admins get the last streams, so that nobody can lock them out.
+/// If clients need tokens, this many of the streams are reserved for admins, so that other clients
+/// cannot lock them out.
 const STREAMS_FOR_ADMINS: usize = 8;
 /// The time between two samples while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
-/// The time after a sample that found a change. It limits what a stream costs under load.
+/// The pause after a sample that found a change. It limits the cost of a stream under load.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// While nothing changes, only one in this many samples sends the status.
 const IDLE_SAMPLES: u32 = 4;
@@ -81,9 +82,10 @@ struct Sampler {
     api: Arc<HttpApi>,
     access: Option<Arc<Access>>,
     permit: Arc<OwnedSemaphorePermit>,
-    /// The number of the last change of the role that was sent.
+    /// The sequence number of the last role change that was sent.
     role_changes_sent: u64,
-    /// The end of the log when entries were last sent.
+    /// The positions of the newest log entries as of the last time they were fetched. These entries
+    /// are not sent again.
     entries_sent: Vec<LogPosition>,
     /// The last, synced, committed and applied index in the previous sample, if there was one.
     cursors: Option<[Index; 4]>,
@@ -112,7 +114,8 @@ impl Sampler {
         let has_changed = !events.is_empty() || self.cursors != cursors;
         self.cursors = cursors;
         self.unchanged_samples = if has_changed { 0 } else { self.unchanged_samples + 1 };
-        // The sample after a change is sent too, because the followers apply a moment later.
+        // Also send the status in the first sample after a change, because followers apply entries
+        // a moment later.
         if self.unchanged_samples == 1 || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES) {
             let mut status = json!(status::cluster(node, serving));
             api.event_streams.leader_view.complete(&mut status, node, serving).await;
@@ -137,12 +140,13 @@ impl Sampler {
     /// The entries at the end of the log that were not sent yet. Positions are compared, and not
     /// indexes, because a new leader may have replaced entries.
     async fn new_entries(&mut self, serving: &Serving) -> Option<sse::Event> {
-        // The request stays in the queue even if the client disconnects, so a task of its own keeps
-        // the permit until the request is answered.
+        // The request stays in the Raft node's queue even if the client disconnects. So a separate
+        // task holds the stream's permit until the request is answered.
         let (request, permit) = (serving.handle.newest_entries(ENTRIES_MAX), self.permit.clone());
         let (newest, _) = tokio::spawn(async move { (request.await, permit) }).await.ok()?;
         let newest = newest?;
-        // An empty list says that a snapshot has replaced the entries that were sent.
+        // An event with an empty list tells the client that a snapshot has replaced the entries
+        // sent earlier.
         let is_emptied = newest.is_empty() && !self.entries_sent.is_empty();
         let new = newest.iter().filter(|entry| !self.entries_sent.contains(&entry.position));
         let new: Vec<Value> = new.map(|it| entries::describe(it, self.access.as_deref())).collect();

@@ -23,8 +23,9 @@ use kv_service::store::Store;
 pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
 
 /// `PUT /carp`: gives this cluster its first shard map, unless another cluster would refuse that
-/// map. If there is a map already, the body sets its members and the targets of the slots, which
-/// then move. `?dry_run` only checks whether this cluster would accept the map.
+/// map. If there is a map already, the body sets its members and the target cluster of each slot.
+/// The slots then move to their targets. `?dry_run` only checks whether this cluster would accept
+/// the map.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_more_params_or_conditions()?;

@@ -1,6 +1,6 @@
-//! Handlers that add, drain and remove clusters, and that show and control the moves of slots which
-//! follow. A change is answered as soon as the shard map has it; `GET /carp/moves` shows how far
-//! the slots have got.
+//! Handlers that add, drain and remove clusters, and that show and control the resulting slot
+//! moves. A request is answered as soon as its change is in the shard map; `GET /carp/moves` shows
+//! the progress of the moves.
 
 use carp::{Change, Member, MemberId, MemberState};
 use serde::Deserialize;
@@ -71,7 +71,7 @@ pub async fn control(
     make_change(context, change).await
 }
 
-/// `PUT /carp/limit`: sets how many bytes each cluster may send in a second.
+/// `PUT /carp/limit`: sets how many bytes each cluster may send per second.
 pub async fn limit(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -110,7 +110,8 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     Ok(reply::json(StatusCode::OK, &json!(progress), context.pretty))
 }
 
-/// The last problem of a cluster is shown only while it `awaits_slots`.
+/// Converts a cluster's report to its JSON form. The last import failure is included only if
+/// `awaits_slots`, that is, if slots still have to move to that cluster.
 fn cluster_report(report: &Report, awaits_slots: bool) -> ClusterReport {
     let import = report.import.as_ref().map(|import| OpenImport {
         from: import.id.from.clone(),
@@ -130,7 +131,7 @@ fn cluster_report(report: &Report, awaits_slots: bool) -> ClusterReport {
     }
 }
 
-/// Makes a change of the shard map, and answers with the result.
+/// Changes the shard map, and answers with the result.
 pub async fn make_change(
     context: RequestContext<'_>,
     change: MapChange,
