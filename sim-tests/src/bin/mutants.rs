@@ -130,14 +130,14 @@ fn run_mutant(
     }
     let target = work.join("target");
     let built = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--profile", "mutants", "-p", "sim-tests", "--bin", "sim"])
+        .args(["build", "--quiet", "--profile", "quick", "-p", "sim-tests", "--bin", "sim"])
         .env("CARGO_TARGET_DIR", &target)
         .env("RUSTFLAGS", "--cap-lints=allow")
         .current_dir(tree)
         .status()?;
     let caught = if built.success() {
         let Args { seeds, seconds, from, .. } = args;
-        let output = Command::new(target.join("mutants/sim"))
+        let output = Command::new(target.join("quick/sim"))
             .args(["--seeds", &seeds.to_string(), "--seconds", &seconds.to_string()])
             .args(["--from", &from.to_string(), "--failures", "1", "--out"])
             .arg(work.join("plans"))
