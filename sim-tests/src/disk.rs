@@ -150,7 +150,7 @@ impl MachineDisk {
     pub fn draw_call_time(&self) -> Duration {
         let mut extras = self.extras();
         let DiskLatency { sync_min, sync_max } = extras.latency;
-        extras.slow + extras.durations.log_span(sync_min, sync_max)
+        extras.slow + extras.durations.log_uniform_duration(sync_min, sync_max)
     }
 
     /// Ends all faults: none is armed, the disk has room, and calls take their normal time.
@@ -176,7 +176,7 @@ impl MachineDisk {
     /// The paths of all files of this kind that may be replaced, sorted: they are durable,
     /// undamaged and not too large.
     pub fn replaceable_files(&self, kind: FileKind) -> Vec<String> {
-        self.disk.sound_files(kind, REPLACED_BYTES_MAX)
+        self.disk.intact_files(kind, REPLACED_BYTES_MAX)
     }
 
     /// Replaces the contents of a file by these bytes, durably. No process may run on the disk.

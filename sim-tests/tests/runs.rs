@@ -59,7 +59,7 @@ fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
         for role in ["source", "destination", "coordinator"] {
             let text = format!(
                 r#"{{"clusters":4,"fault_phase":"15s"}}
-                {{"moves":{{"slot_bits":4,"has_outsider":true,"piece_bytes":64}}}}
+                {{"moves":{{"slot_bits":4,"last_joins_later":true,"piece_bytes":64}}}}
                 {{"at":"3s","fault":"during-move","step":"{step}","role":"{role}","lasts":"4s",
                 "effect":{crash}}}
                 {{"at":"4s","fault":"shard-map","change":{{"add":"cluster4"}}}}

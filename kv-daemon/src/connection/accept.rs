@@ -37,7 +37,7 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::config::HttpLimits;
-use crate::connection::body::{ReservedMemory, counted};
+use crate::connection::body::{ReservedMemory, with_reservation};
 use crate::connection::http2::{self, ConnectionHandler};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity, ONLY_FOR_NODES};
@@ -541,7 +541,7 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         let Some(memory) = &self.memory else { return frame };
-        frame.map_ok(|frame| frame.map_data(|data| counted(data, memory.clone())))
+        frame.map_ok(|frame| frame.map_data(|data| with_reservation(data, memory.clone())))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -120,7 +120,7 @@ impl Budget {
 }
 
 /// Wraps `bytes` so that `share`, a memory reservation, is held until they are sent or dropped.
-pub fn counted(bytes: Bytes, share: impl Send + 'static) -> Bytes {
+pub fn with_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
     struct Counted<S> {
         bytes: Bytes,
         _share: S,

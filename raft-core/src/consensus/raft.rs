@@ -29,7 +29,7 @@ use crate::write::Recovered;
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
 /// How many discarded entries are freed each time effects are taken: about 50 us of work.
-const FREED_MAX: usize = 512;
+const FREED_ENTRIES_MAX: usize = 512;
 
 /// The consensus state of one node. Pass in what happens ([`Raft::step`]), carry out what it asks
 /// for ([`Raft::take_effects`]), and wake it in time ([`Raft::deadline`]).
@@ -159,7 +159,7 @@ impl Raft {
         if !snapshots.restoring() {
             out.effects.apply = log.take_committed(config.apply_bytes_max);
         }
-        log.free_discarded(FREED_MAX);
+        log.free_discarded(FREED_ENTRIES_MAX);
         mem::take(&mut out.effects)
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::node::{Hold, SNAPSHOT_WORK};
-use crate::support::script::ready_cluster_with;
+use crate::support::script::new_cluster_with;
 use crate::support::words::n;
 use raft_core::config::Config;
 use raft_core::proposals::Outcome;
@@ -69,7 +69,7 @@ impl Run {
         let mut random = Rng::new(seed);
         let size = [1, 3, 3, 5][random.below(4) as usize];
         let config = [frequent_snapshots, snapshots_and_kept_log][random.below(2) as usize];
-        let cluster = ready_cluster_with(size, config);
+        let cluster = new_cluster_with(size, config);
         Run { cluster, random, size, commands: BTreeMap::new(), reads: BTreeMap::new() }
     }
 

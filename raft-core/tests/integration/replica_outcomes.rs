@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::support::node::Hold;
-use crate::support::script::{ready_cluster, ready_cluster_with};
+use crate::support::script::{new_cluster, new_cluster_with};
 use crate::support::words::n;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal, TransferFailure};
 use raft_core::proposals::{Outcome, UnknownCause};
@@ -17,7 +17,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn an_applied_proposal_gets_the_reply_of_the_state_machine() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let first = cluster.propose(leader, "a", Time::NEVER);
     let second = cluster.propose(leader, "b", Time::NEVER);
@@ -33,7 +33,7 @@ fn an_applied_proposal_gets_the_reply_of_the_state_machine() {
 /// pitfall 32: a single node applies a command only after its own sync.
 #[test]
 fn pitfall_32_alone_nothing_is_applied_before_the_sync() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&[Hold::Sync], true);
     let id = cluster.propose(leader, "a", Time::NEVER);
@@ -49,7 +49,7 @@ fn pitfall_32_alone_nothing_is_applied_before_the_sync() {
 /// peers.
 #[test]
 fn pitfall_37_a_restarted_single_node_applies_its_log_again() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.propose(leader, "a", Time::NEVER);
     cluster.propose(leader, "b", Time::NEVER);
@@ -62,7 +62,7 @@ fn pitfall_37_a_restarted_single_node_applies_its_log_again() {
 
 #[test]
 fn a_follower_refuses_and_names_the_leader() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     let follower = (1..=3).map(n).find(|id| *id != leader).unwrap();
@@ -74,7 +74,7 @@ fn a_follower_refuses_and_names_the_leader() {
 
 #[test]
 fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let late = cluster.propose(leader, "late", cluster.now);
     cluster.isolate(leader);
@@ -93,7 +93,7 @@ fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
 /// When a leader steps down, its proposals stay open, because the next leader may commit them.
 #[test]
 fn a_proposal_outlives_its_leader_and_is_applied_by_the_next() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let others: Vec<_> = (1..=3).map(n).filter(|id| *id != leader).collect();
     // The followers get the entry, but their answers are lost.
@@ -116,7 +116,7 @@ fn a_proposal_outlives_its_leader_and_is_applied_by_the_next() {
 /// A proposal is reported as `NotApplied` when another entry is committed at its index.
 #[test]
 fn an_overwritten_proposal_is_reported_as_not_applied() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     cluster.isolate(leader);
@@ -137,7 +137,7 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
 /// committed.
 #[test]
 fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
-    let mut cluster = ready_cluster_with(3, |config| config.retained_bytes_min = 0);
+    let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     cluster.isolate(leader);
@@ -163,7 +163,7 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
 /// arrived, which might never happen.
 #[test]
 fn a_proposal_above_a_received_snapshot_was_not_applied() {
-    let mut cluster = ready_cluster_with(3, |config| config.retained_bytes_min = 0);
+    let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     cluster.isolate(leader);
@@ -184,7 +184,7 @@ fn a_proposal_above_a_received_snapshot_was_not_applied() {
 /// pitfall 50: after a disk failure, a replica acknowledges nothing and sends no messages.
 #[test]
 fn pitfall_50_a_failed_disk_ends_the_replica() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&[Hold::Sync], true);
     let id = cluster.propose(leader, "a", Time::NEVER);
@@ -217,7 +217,7 @@ fn pitfall_50_a_failed_disk_ends_the_replica() {
 
 #[test]
 fn with_a_full_disk_proposals_are_refused_and_reads_work() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.step(leader, Input::DiskHasRoom(false));
     let refused = cluster.propose(leader, "a", Time::NEVER);
@@ -234,7 +234,7 @@ fn with_a_full_disk_proposals_are_refused_and_reads_work() {
 /// pitfall 38: the number of pending proposals is limited, also without a majority.
 #[test]
 fn pitfall_38_waiting_proposals_are_bounded() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.isolate(leader);
     let ids: Vec<u64> = (0..1001).map(|_| cluster.propose(leader, "a", Time::NEVER)).collect();
@@ -246,7 +246,7 @@ fn pitfall_38_waiting_proposals_are_bounded() {
 
 #[test]
 fn a_stop_makes_pending_proposals_unknown() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.isolate(leader);
     let id = cluster.propose(leader, "a", Time::NEVER);
@@ -260,7 +260,7 @@ fn a_stop_makes_pending_proposals_unknown() {
 
 #[test]
 fn a_read_sees_every_write_acknowledged_before_it_on_any_node() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     for (round, command) in ["a", "b", "c"].into_iter().enumerate() {
@@ -280,7 +280,7 @@ fn a_read_sees_every_write_acknowledged_before_it_on_any_node() {
 /// or when the leader steps down.
 #[test]
 fn pitfall_53_a_read_without_a_quorum_is_never_answered_from_the_state() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.isolate(leader);
     let deadline = cluster.now + Duration::from_millis(100);
@@ -296,7 +296,7 @@ fn pitfall_53_a_read_without_a_quorum_is_never_answered_from_the_state() {
 
 #[test]
 fn a_read_past_its_deadline_is_refused() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     let late = cluster.read(leader, cluster.now);
     cluster.settle();
@@ -306,7 +306,7 @@ fn a_read_past_its_deadline_is_refused() {
 /// pitfall 57: only one leadership transfer can be in progress, and it ends after a timeout.
 #[test]
 fn pitfall_57_transfers_end_one_by_one() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     let to = (1..=3).map(n).find(|id| *id != leader).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::node::{Hold, SNAPSHOT_WORK};
-use crate::support::script::{ready_cluster, ready_cluster_with};
+use crate::support::script::{new_cluster, new_cluster_with};
 use crate::support::words::n;
 use bytes::Bytes;
 use raft_core::consensus::event::{MembershipChange, ProposalRefusal, ReadRefusal};
@@ -21,7 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Returns a cluster, its leader and a follower that is down. The leader has a snapshot of the
 /// commands `a b c`, and `d` in its log. The follower has none of these commands.
 fn cluster_with_outdated_follower() -> (Cluster, NodeId, NodeId) {
-    let mut cluster = ready_cluster_with(3, |config| config.retained_bytes_min = 0);
+    let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);
     let follower = (1..=3).map(n).find(|id| *id != leader).unwrap();
@@ -42,7 +42,7 @@ fn cluster_with_outdated_follower() -> (Cluster, NodeId, NodeId) {
 /// again.
 #[test]
 fn pitfall_36_a_node_restarts_after_applying_unsynced_entries() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let id = cluster.propose(leader, "a", Time::NEVER);
     // The followers sync the entry, so the leader applies it although its own disk is blocked.
@@ -119,7 +119,7 @@ fn pitfall_43_two_snapshots_in_quick_succession() {
 
 #[test]
 fn a_snapshot_that_the_state_machine_refuses_ends_the_replica() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.propose(leader, "bad", Time::NEVER);
     cluster.settle();
@@ -158,7 +158,7 @@ fn an_unreadable_piece_ends_the_replica_and_an_unrequested_one_is_ignored() {
 /// pitfall 45: a snapshot that becomes due while another is being written is taken afterwards.
 #[test]
 fn pitfall_45_a_trigger_during_a_snapshot_is_not_lost() {
-    let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
+    let mut cluster = new_cluster_with(1, |config| config.snapshot_entries = 4);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&SNAPSHOT_WORK, true);
     for _ in 0..10 {
@@ -186,7 +186,7 @@ fn pitfall_45_a_trigger_during_a_snapshot_is_not_lost() {
 /// a crash.
 #[test]
 fn a_snapshot_waits_for_the_disk() {
-    let mut cluster = ready_cluster(3);
+    let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&[Hold::Sync], true);
     let id = cluster.propose(leader, "a", Time::NEVER);
@@ -205,7 +205,7 @@ fn a_snapshot_waits_for_the_disk() {
 /// Until then, no other snapshot starts.
 #[test]
 fn a_snapshot_request_is_answered_when_the_mark_is_durable() {
-    let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 1000);
+    let mut cluster = new_cluster_with(1, |config| config.snapshot_entries = 1000);
     let leader = cluster.wait_for_leader();
     cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();
@@ -230,7 +230,7 @@ fn a_snapshot_request_is_answered_when_the_mark_is_durable() {
 /// mark of the requested snapshot was synced.
 #[test]
 fn a_snapshot_request_is_answered_even_if_another_snapshot_follows_soon() {
-    let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
+    let mut cluster = new_cluster_with(1, |config| config.snapshot_entries = 4);
     let leader = cluster.wait_for_leader();
     cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();
@@ -254,7 +254,7 @@ fn a_snapshot_request_is_answered_even_if_another_snapshot_follows_soon() {
 /// `NotApplied` as soon as the first entry of the new term was applied.
 #[test]
 fn a_repeated_change_of_the_membership_is_confirmed_while_a_snapshot_is_restored() {
-    let mut cluster = ready_cluster(1);
+    let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.propose(leader, "a", Time::NEVER);
     cluster.admin_request(leader, |id| Input::SnapshotNow { id });
@@ -279,7 +279,7 @@ fn a_repeated_change_of_the_membership_is_confirmed_while_a_snapshot_is_restored
 /// A snapshot is not written a second time, even if its mark in the log is synced late.
 #[test]
 fn a_snapshot_is_not_written_again_while_its_mark_waits_for_the_disk() {
-    let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
+    let mut cluster = new_cluster_with(1, |config| config.snapshot_entries = 4);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&SNAPSHOT_WORK, true);
     while !cluster.node(leader).is_writing_snapshot() {
@@ -299,7 +299,7 @@ fn a_snapshot_is_not_written_again_while_its_mark_waits_for_the_disk() {
 
 #[test]
 fn a_failed_snapshot_is_tried_again_later() {
-    let mut cluster = ready_cluster_with(1, |config| config.snapshot_entries = 4);
+    let mut cluster = new_cluster_with(1, |config| config.snapshot_entries = 4);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&SNAPSHOT_WORK, true);
     for _ in 0..4 {

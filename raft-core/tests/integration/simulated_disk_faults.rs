@@ -21,9 +21,9 @@ fn file_of_ones(sim: &SimulatedDisk, len: usize) -> Box<dyn DiskFile> {
 }
 
 /// Counts the "given up" sectors: their sync failed, so no later sync will write them.
-fn given_up(sim: &SimulatedDisk) -> usize {
-    let given_up = |item: &Unsynced| matches!(item, Unsynced::Sector { given_up: true, .. });
-    sim.unsynced().iter().filter(|item| given_up(item)).count()
+fn sync_failed(sim: &SimulatedDisk) -> usize {
+    let sync_failed = |item: &Unsynced| matches!(item, Unsynced::Sector { sync_failed: true, .. });
+    sim.unsynced().iter().filter(|item| sync_failed(item)).count()
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn pitfall_50_a_sync_after_a_failed_one_does_not_make_its_bytes_durable() {
         file.sync().unwrap_err();
         file.write_at(2 * SECTOR as u64, &[3; SECTOR]).unwrap();
         file.sync().unwrap();
-        assert_eq!((sim.unsynced().len(), given_up(&sim)), (1, 1));
+        assert_eq!((sim.unsynced().len(), sync_failed(&sim)), (1, 1));
         assert_eq!(sim.contents("a").unwrap()[..SECTOR], [2; SECTOR]);
         assert_eq!(sim.durable_image().contents("a").unwrap()[..SECTOR], [1; SECTOR]);
 
@@ -112,7 +112,7 @@ fn after_a_failed_sync_a_new_process_may_or_may_not_see_the_bytes() {
         sim.crash(Crash::Process);
         let still_there = sim.contents("a").unwrap() == [2; SECTOR];
         seen += usize::from(still_there);
-        assert_eq!(given_up(&sim), usize::from(still_there));
+        assert_eq!(sync_failed(&sim), usize::from(still_there));
     }
     assert!((30..70).contains(&seen), "{seen}");
 }

@@ -13,7 +13,7 @@ use crate::plan::{Cluster, Machine, MoveRole, MoveStep, Plan};
 
 /// The first shard map of a plan.
 pub(super) fn shard_map(plan: &Plan) -> ShardMap {
-    let count = plan.clusters - u8::from(plan.moves.has_outsider);
+    let count = plan.clusters - u8::from(plan.moves.last_joins_later);
     let members = plan.clusters().take(count.into()).map(|cluster| member(plan, cluster));
     let slots = SlotBits::new(plan.moves.slot_bits).expect("a plan has a valid number of slots");
     ShardMap::with_members("simulated", slots, plan.seed & 0xffff, members.collect())

@@ -43,7 +43,7 @@ pub fn generate(seed: u64) -> Plan {
         Start::Formed if voters < 6 && shape.below(4) == 0 => 1 + shape.below(2) as u8,
         _ => 0,
     };
-    let fault_phase = shape.log_span(Duration::from_secs(60), Duration::from_secs(220));
+    let fault_phase = shape.log_uniform_duration(Duration::from_secs(60), Duration::from_secs(220));
     let recoverable = shape.below(10) != 0;
     let classes = Classes::draw(&mut stream("classes"));
     let mut plan =
@@ -209,7 +209,7 @@ impl Classes {
 
 fn settings(rng: &mut Rng, varied: bool) -> Settings {
     let election_timeout_min =
-        rng.log_span(Duration::from_millis(200), Duration::from_millis(1200));
+        rng.log_uniform_duration(Duration::from_millis(200), Duration::from_millis(1200));
     let base = Settings {
         snapshot_entries: rng.log_uniform(20, 1_000),
         // Small enough that a snapshot takes several messages.
@@ -266,10 +266,10 @@ fn other_limits(rng: &mut Rng, plan: &Plan) -> Option<Limits> {
 
 /// In one plan of ten, all disks are so slow that a vote may take longer than an election timeout.
 fn disk_latency(rng: &mut Rng) -> DiskLatency {
-    let sync_min = rng.log_span(Duration::from_micros(50), Duration::from_millis(5));
+    let sync_min = rng.log_uniform_duration(Duration::from_micros(50), Duration::from_millis(5));
     let latency = DiskLatency { sync_min, sync_max: sync_min * rng.range(2..20) as u32 };
     if rng.below(10) == 0 {
-        let sync_min = rng.log_span(SLOW_SYNC, SLOW_SYNC * 5);
+        let sync_min = rng.log_uniform_duration(SLOW_SYNC, SLOW_SYNC * 5);
         return DiskLatency { sync_min, sync_max: sync_min * rng.range(2..7) as u32 / 2 };
     }
     latency
@@ -303,7 +303,7 @@ fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp
         };
         let size =
             if large && rng.below(50) == 0 { rng.range(1..20_000) } else { rng.range(1..64) };
-        let timeout = rng.log_span(Duration::from_millis(50), Duration::from_secs(5));
+        let timeout = rng.log_uniform_duration(Duration::from_millis(50), Duration::from_secs(5));
         let via = (rng.below(8) == 0).then(|| Machine(rng.below(machines.into()) as u8));
         let client = rng.below(clients) as u8;
         let key = rng.below(keys) as u16;
@@ -351,11 +351,11 @@ impl FaultMaker<'_> {
     }
 
     fn lasts(&self, rng: &mut Rng) -> Duration {
-        rng.log_span(Duration::from_millis(50), self.plan.fault_phase / 4)
+        rng.log_uniform_duration(Duration::from_millis(50), self.plan.fault_phase / 4)
     }
 
     fn down(&self, rng: &mut Rng) -> Duration {
-        rng.log_span(Duration::from_millis(10), Duration::from_secs(20))
+        rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(20))
     }
 
     fn some_links(&self, rng: &mut Rng) -> Links {
@@ -376,9 +376,12 @@ impl FaultMaker<'_> {
         let mut chance = |ppm: u64| if rng.coin() { rng.log_uniform(0, ppm) as u32 } else { 0 };
         let (loss_ppm, duplicate_ppm) = (chance(300_000), chance(500_000));
         let (stall_ppm, corrupt_ppm) = (chance(20_000), chance(50_000));
-        let delay_min = rng.log_span(Duration::from_micros(50), Duration::from_millis(10));
-        let delay_max = delay_min + rng.log_span(Duration::ZERO, Duration::from_millis(90));
-        let duplicate_delay_max = rng.log_span(Duration::from_millis(1), Duration::from_secs(120));
+        let delay_min =
+            rng.log_uniform_duration(Duration::from_micros(50), Duration::from_millis(10));
+        let delay_max =
+            delay_min + rng.log_uniform_duration(Duration::ZERO, Duration::from_millis(90));
+        let duplicate_delay_max =
+            rng.log_uniform_duration(Duration::from_millis(1), Duration::from_secs(120));
         let mut quality = LinkQuality {
             loss_ppm,
             duplicate_ppm,
@@ -410,9 +413,9 @@ impl FaultMaker<'_> {
         if rng.below(8) == 0 {
             return Fault::Reset { target: self.target(rng) };
         }
-        let lasts = rng.log_span(Duration::from_millis(50), self.plan.fault_phase / 8);
+        let lasts = rng.log_uniform_duration(Duration::from_millis(50), self.plan.fault_phase / 8);
         let flaps = if rng.below(5) == 0 {
-            rng.log_span(Duration::from_millis(10), Duration::from_secs(1))
+            rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(1))
         } else {
             Duration::ZERO
         };
@@ -424,7 +427,8 @@ impl FaultMaker<'_> {
         match rng.below(12) {
             0 => Fault::Stop { target, down: self.down(rng) },
             1..=3 => {
-                let lasts = rng.log_span(Duration::from_millis(10), Duration::from_secs(30));
+                let lasts =
+                    rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(30));
                 Fault::Pause { target, lasts }
             }
             4 => Fault::SecondProcess { target },
@@ -453,9 +457,10 @@ impl FaultMaker<'_> {
                 Fault::FullDisk { target, room_for, lasts: self.lasts(rng) }
             }
             _ => {
-                let by = rng.log_span(Duration::from_millis(1), Duration::from_secs(1));
+                let by = rng.log_uniform_duration(Duration::from_millis(1), Duration::from_secs(1));
                 let by = if rng.below(20) == 0 { by * 60 } else { by };
-                let lasts = rng.log_span(Duration::from_millis(100), self.plan.fault_phase / 6);
+                let lasts =
+                    rng.log_uniform_duration(Duration::from_millis(100), self.plan.fault_phase / 6);
                 Fault::SlowDisk { target, by, lasts }
             }
         }
@@ -466,7 +471,7 @@ impl FaultMaker<'_> {
         if rng.coin() {
             return Fault::Drift { target, ppm: rng.range(0..200_001) as i32 - 100_000 };
         }
-        let by = rng.log_span(Duration::from_millis(1), Duration::from_secs(1));
+        let by = rng.log_uniform_duration(Duration::from_millis(1), Duration::from_secs(1));
         Fault::LateTimers { target, by, lasts: self.lasts(rng) }
     }
 
@@ -514,7 +519,7 @@ impl FaultMaker<'_> {
             }
             _ => Target::Machine(self.machine(rng)),
         };
-        let lasts = rng.log_span(Duration::from_secs(1), self.plan.fault_phase / 2);
+        let lasts = rng.log_uniform_duration(Duration::from_secs(1), self.plan.fault_phase / 2);
         let loss = if rng.coin() { CrashLoss::Some } else { CrashLoss::Nothing };
         let effect = TriggeredFault::Crash {
             down: self.down(rng),
@@ -558,7 +563,7 @@ impl FaultMaker<'_> {
             2..=4 => FileKind::Snapshot,
             _ => FileKind::Wal,
         };
-        let lasts = rng.log_span(Duration::from_millis(100), Duration::from_secs(5));
+        let lasts = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(5));
         Fault::WrongFile { target: self.target(rng), file, origin, lasts }
     }
 
@@ -570,7 +575,7 @@ impl FaultMaker<'_> {
             PeerListError::Alias,
         ];
         let target = Target::Machine(self.machine(rng));
-        let lasts = rng.log_span(Duration::from_millis(100), Duration::from_secs(5));
+        let lasts = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(5));
         Fault::WrongPeerList { target, error: *rng.pick(&errors), lasts }
     }
 

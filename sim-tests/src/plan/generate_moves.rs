@@ -27,7 +27,7 @@ fn settings(rng: &mut Rng, plan: &Plan) -> MoveSettings {
     let is_slow = SLOW_SYNC <= plan.disk.sync_min;
     MoveSettings {
         slot_bits: rng.range(4..7) as u8,
-        has_outsider: plan.clusters == CLUSTERS_MAX || rng.coin(),
+        last_joins_later: plan.clusters == CLUSTERS_MAX || rng.coin(),
         slots_per_move: rng.log_uniform(if is_slow { 16 } else { 1 }, 32) as u16,
         piece_bytes: rng.log_uniform(if is_slow { 2048 } else { 64 }, 4096) as u32,
     }
@@ -57,17 +57,17 @@ fn shape_requests(rng: &mut Rng, plan: &mut Plan) {
 /// still running.
 fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let clusters: Vec<Cluster> = plan.clusters().collect();
-    let every = rng.log_span(Duration::from_secs(2), Duration::from_secs(12));
+    let every = rng.log_uniform_duration(Duration::from_secs(2), Duration::from_secs(12));
     let mut lines = Vec::new();
     let mut add = |at, change| lines.push(Timed { at, what: Fault::ShardMap { change } });
     let mut at = rng.span(Duration::from_secs(2), Duration::from_secs(8));
-    if plan.moves.has_outsider {
+    if plan.moves.last_joins_later {
         add(at, MapChange::Add(Cluster(plan.clusters - 1)));
     }
     while at < plan.fault_phase {
         at += rng.span(Duration::ZERO, every * 2);
         let cluster = *rng.pick(&clusters);
-        let soon = at + rng.log_span(Duration::from_millis(5), Duration::from_secs(2));
+        let soon = at + rng.log_uniform_duration(Duration::from_millis(5), Duration::from_secs(2));
         let later = soon + rng.span(Duration::from_secs(1), Duration::from_secs(12));
         let weight = MapChange::Weight(cluster, rng.log_uniform(1, 16) as u32);
         match rng.below(10) {
@@ -108,7 +108,7 @@ fn move_faults(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let clusters: Vec<Cluster> = plan.clusters().collect();
     let one = |_| {
         let at = rng.span(Duration::from_secs(1), plan.fault_phase);
-        let lasts = rng.log_span(Duration::from_millis(100), Duration::from_secs(10));
+        let lasts = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(10));
         let cluster = *rng.pick(&clusters);
         let what = match rng.below(8) {
             0 => {

@@ -11,7 +11,7 @@ pub struct MoveSettings {
     /// The number of slots is 2^`slot_bits`.
     pub slot_bits: u8,
     /// Whether the last cluster begins outside the shard map, without any slots.
-    pub has_outsider: bool,
+    pub last_joins_later: bool,
     /// How many slots move together.
     pub slots_per_move: u16,
     /// The approximate size of one piece of data in a move, in bytes.
@@ -77,6 +77,6 @@ pub enum MoveRole {
 
 impl Default for MoveSettings {
     fn default() -> MoveSettings {
-        MoveSettings { slot_bits: 6, has_outsider: false, slots_per_move: 8, piece_bytes: 512 }
+        MoveSettings { slot_bits: 6, last_joins_later: false, slots_per_move: 8, piece_bytes: 512 }
     }
 }

@@ -181,8 +181,8 @@ impl Scenarios<'_> {
         let back = at + lasts;
         let quality = LinkQuality {
             duplicate_ppm: rng.range(100_000..900_000) as u32,
-            duplicate_delay_max: rng.log_span(timeout, Duration::from_secs(60)),
-            delay_max: rng.log_span(Duration::from_millis(1), timeout / 4),
+            duplicate_delay_max: rng.log_uniform_duration(timeout, Duration::from_secs(60)),
+            delay_max: rng.log_uniform_duration(Duration::from_millis(1), timeout / 4),
             ..LinkQuality::GOOD
         };
         lines.fault(back, Fault::Links { links: Links::All, quality, lasts: timeout * 4 });
@@ -205,7 +205,7 @@ impl Scenarios<'_> {
         }
         self.burst(rng, (back, timeout * 3), timeout / 20, (90, timeout * 3), lines);
         for _ in 0..rng.below(4) {
-            let soon = back + rng.log_span(Duration::from_millis(1), timeout * 2);
+            let soon = back + rng.log_uniform_duration(Duration::from_millis(1), timeout * 2);
             match rng.below(3) {
                 0 => lines.fault(soon, Fault::Transfer { target: Target::Leader, to: None }),
                 1 => self.request_snapshots(rng, soon, lines),
@@ -283,7 +283,7 @@ impl Scenarios<'_> {
     /// leader is cut off, perhaps with several of its writes under way on each disk.
     fn slow_disks(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
-        let by = rng.log_span(Duration::from_millis(300), Duration::from_secs(2));
+        let by = rng.log_uniform_duration(Duration::from_millis(300), Duration::from_secs(2));
         let lasts = by * rng.range(5..20) as u32;
         for machine in self.plan.machines() {
             lines.fault(at, Fault::SlowDisk { target: Target::Machine(machine), by, lasts });
@@ -296,7 +296,7 @@ impl Scenarios<'_> {
     /// All machines lose power during many writes.
     fn power_failure(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
-        let burst = rng.log_span(Duration::from_millis(2), Duration::from_millis(60));
+        let burst = rng.log_uniform_duration(Duration::from_millis(2), Duration::from_millis(60));
         self.burst(rng, (at, burst), burst / 60, (100, timeout * 3), lines);
         for machine in self.plan.machines() {
             let (target, down) = (Target::Machine(machine), rng.span(timeout / 8, timeout));

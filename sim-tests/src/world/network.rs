@@ -99,7 +99,7 @@ impl Network {
             let is_soon = rng.coin();
             after
                 + if is_soon {
-                    rng.log_span(Duration::ZERO, longest)
+                    rng.log_uniform_duration(Duration::ZERO, longest)
                 } else {
                     rng.span(Duration::ZERO, longest)
                 }

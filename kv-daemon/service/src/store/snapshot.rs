@@ -422,7 +422,9 @@ impl SnapshotDecoder {
                 self.extras_length = fields.get_u32_le() as usize;
                 if codec::BYTES_MAX < self.extras_length {
                     let length = self.extras_length;
-                    return Err(malformed(format_args!("leases and answers of {length} bytes")));
+                    return Err(malformed(format_args!(
+                        "leases, answers and moves of {length} bytes"
+                    )));
                 }
                 match ownership_length {
                     0 => self.expect_extras(),

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use super::context::Context;
 use crate::connection::allowance::Reservation;
-use crate::connection::body::counted;
+use crate::connection::body::with_reservation;
 use kv_proto::encoding::{Encoding, Message};
 use kv_proto::status::{Code, Status};
 
@@ -17,7 +17,7 @@ use kv_proto::status::{Code, Status};
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The response of a unary call needs no memory reservation up to this size. So a lack of memory
 /// never keeps a client from learning that a plain write was applied.
-const FREE_RESPONSE_BYTES_MAX: usize = 2 << 10;
+const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUED_BYTES: usize = 512;
 /// How long a stream sleeps before it tries again to reserve memory.
@@ -73,7 +73,7 @@ impl<'a> Call<'a> {
                 context.in_background_if(is_long, async move { encoding.decode(request) }).await?;
             let response = handler(Arc::clone(&context), request).await?;
             let bytes = memory_for(encoding, &response);
-            let reservation = match bytes <= FREE_RESPONSE_BYTES_MAX {
+            let reservation = match bytes <= UNRESERVED_RESPONSE_BYTES_MAX {
                 true => None,
                 false => Some(context.allowance.reserve(bytes).ok_or_else(no_memory_for_answer)?),
             };
@@ -129,7 +129,7 @@ async fn encode(
     // Encode at once, without waiting for the connection's limit on slow calls: until it is
     // encoded, the message takes more memory than its bytes will.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
-    counted(bytes.into(), reservation)
+    with_reservation(bytes.into(), reservation)
 }
 
 /// The error for a response that does not fit in memory. On `Unavailable`, etcd clients retry reads

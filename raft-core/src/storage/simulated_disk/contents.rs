@@ -36,7 +36,7 @@ pub(super) struct File {
     pub(super) dirty: Sectors,
     /// Sectors whose sync has failed, with their durable bytes. The new bytes can be read until the
     /// cache drops them, but no later sync writes them.
-    pub(super) given_up: Sectors,
+    pub(super) sync_failed: Sectors,
     /// What each sector contained before its last synced write, so that bit rot can restore stale
     /// data. Sectors that were all zero are left out.
     pub(super) before: BTreeMap<u64, Box<Sector>>,
@@ -85,7 +85,7 @@ impl File {
     fn write_sector(&mut self, sector: u64, at: usize, bytes: &[u8]) {
         let old = self.live.sector(sector);
         let same = old.map_or(is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
-        match self.given_up.take(sector) {
+        match self.sync_failed.take(sector) {
             // Writing makes the sector dirty again, even with the same bytes, so the next sync
             // writes it.
             Some(durable) => self.dirty.insert(sector, durable),
@@ -114,12 +114,12 @@ impl File {
     /// them.
     pub(super) fn fail_sync(&mut self) {
         for (sector, earlier) in self.dirty.drain() {
-            self.given_up.insert(sector, earlier);
+            self.sync_failed.insert(sector, earlier);
         }
     }
 
     pub(super) fn is_durable(&self) -> bool {
-        self.durable_len == self.live.len && self.dirty.is_empty() && self.given_up.is_empty()
+        self.durable_len == self.live.len && self.dirty.is_empty() && self.sync_failed.is_empty()
     }
 
     /// The file after a crash. `keeps_len` says whether its new length survives, and `keeps` which
@@ -132,14 +132,14 @@ impl File {
     ) -> File {
         let mut left = self.live.clone();
         let dirty = self.dirty.iter().map(|(sector, earlier)| (sector, earlier, false));
-        let given_up = self.given_up.iter().map(|(sector, earlier)| (sector, earlier, true));
-        for (sector, earlier, given_up) in dirty.chain(given_up) {
-            if !keeps(sector, given_up) {
+        let sync_failed = self.sync_failed.iter().map(|(sector, earlier)| (sector, earlier, true));
+        for (sector, earlier, sync_failed) in dirty.chain(sync_failed) {
+            if !keeps(sector, sync_failed) {
                 left.set_sector(sector, earlier.as_deref());
             }
         }
         left.set_len(if keeps_len { self.live.len } else { self.durable_len });
-        File { path: self.path.clone(), is_damaged: self.is_damaged, ..File::at_rest(left) }
+        File { path: self.path.clone(), is_damaged: self.is_damaged, ..File::from_durable(left) }
     }
 
     pub(super) fn durable(&self) -> Contents {
@@ -152,7 +152,7 @@ impl File {
         assert!(end <= self.live.len, "{} ends before byte {end}", self.path);
         for part in sector_parts(offset, data.len()) {
             let sector = part.number;
-            let durable = !self.dirty.contains(sector) && !self.given_up.contains(sector);
+            let durable = !self.dirty.contains(sector) && !self.sync_failed.contains(sector);
             assert!(durable, "sector {sector} of {} is not durable", self.path);
             let at = part.at..part.at + part.in_data.len();
             self.live.sector_mut(sector)[at].copy_from_slice(&data[part.in_data]);
@@ -162,7 +162,7 @@ impl File {
     pub(super) fn cut(&mut self, len: u64) {
         assert!(len <= self.live.len, "`cut` cannot make a file longer");
         let end = len.div_ceil(SECTOR_BYTES as u64);
-        for sectors in [&mut self.dirty, &mut self.given_up] {
+        for sectors in [&mut self.dirty, &mut self.sync_failed] {
             sectors.0.retain(|(sector, _)| *sector < end);
         }
         self.live.set_len(len);
@@ -170,17 +170,17 @@ impl File {
     }
 
     pub(super) fn new(path: &str) -> File {
-        File { path: path.into(), ..File::at_rest(Contents::default()) }
+        File { path: path.into(), ..File::from_durable(Contents::default()) }
     }
 
     /// A file with durable contents and without a name.
-    pub(super) fn at_rest(contents: Contents) -> File {
+    pub(super) fn from_durable(contents: Contents) -> File {
         File {
             path: "".into(),
             durable_len: contents.len,
             live: contents,
             dirty: Sectors::default(),
-            given_up: Sectors::default(),
+            sync_failed: Sectors::default(),
             before: BTreeMap::new(),
             is_damaged: false,
             handles: 0,

@@ -90,11 +90,11 @@ impl CrashEffects {
 fn drop_given_up(state: &mut State) -> CrashEffects {
     let mut effects = CrashEffects::default();
     let rng = &mut state.random.crash;
-    for file in state.files.values_mut().filter(|file| !file.given_up.is_empty()) {
+    for file in state.files.values_mut().filter(|file| !file.sync_failed.is_empty()) {
         if rng.coin() {
             continue;
         }
-        for (sector, durable) in file.given_up.drain() {
+        for (sector, durable) in file.sync_failed.drain() {
             file.live.set_sector(sector, durable.as_deref());
             effects.sectors_dropped += 1;
         }
@@ -125,7 +125,7 @@ fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
         let file = state.files.get_mut(inode).expect("a name leads to a file");
         if !file.is_durable() {
             let contents = contents_after_crash(file, pattern, damage, rng, &mut effects);
-            *file = File { is_damaged: file.is_damaged, ..File::at_rest(contents) };
+            *file = File { is_damaged: file.is_damaged, ..File::from_durable(contents) };
         }
         file.path = path.as_str().into();
     }
@@ -148,13 +148,13 @@ fn contents_after_crash(
     let mut fates = pattern.choose(rng, file.dirty.len());
     // Sectors whose sync has failed were usually not written.
     let chance = if rng.coin() { 0 } else { 250_000 };
-    fates.extend(LossPattern::Each(chance).choose(rng, file.given_up.len()));
+    fates.extend(LossPattern::Each(chance).choose(rng, file.sync_failed.len()));
     let fates: Vec<Fate> =
         fates.iter().map(|kept| if *kept { Fate::Kept } else { Fate::Dropped }).collect();
     let incomplete = fates.contains(&Fate::Dropped);
     let tears = rng.coin();
 
-    for ((sector, durable), fate) in file.dirty.iter().chain(file.given_up.iter()).zip(fates) {
+    for ((sector, durable), fate) in file.dirty.iter().chain(file.sync_failed.iter()).zip(fates) {
         let fate = match (fate, damage) {
             // Tear only where recovery will not report damage (see the top of this file).
             (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && incomplete => {

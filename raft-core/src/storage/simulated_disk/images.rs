@@ -21,7 +21,7 @@ pub enum Unsynced {
         /// Counted from 0 in units of [`SECTOR_BYTES`](super::SECTOR_BYTES).
         sector: u64,
         /// Whether its sync has failed, so that no later sync will write it.
-        given_up: bool,
+        sync_failed: bool,
     },
 }
 
@@ -45,8 +45,8 @@ impl State {
             let path = || file.path.to_string();
             let keeps_len =
                 file.durable_len == file.live.len || survives(&Unsynced::Length { path: path() });
-            let left = file.after_crash(keeps_len, |sector, given_up| {
-                survives(&Unsynced::Sector { path: path(), sector, given_up })
+            let left = file.after_crash(keeps_len, |sector, sync_failed| {
+                survives(&Unsynced::Sector { path: path(), sector, sync_failed })
             });
             image.files.insert(inode, left);
         }

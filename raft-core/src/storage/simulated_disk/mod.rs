@@ -302,9 +302,9 @@ impl SimulatedDisk {
         self.state().live.names.keys().cloned().collect()
     }
 
-    /// The files of this kind that are durable, undamaged and shorter than `bytes_end`. Sorted.
-    pub fn sound_files(&self, kind: FileKind, bytes_end: u64) -> Vec<String> {
-        rot::sound_files(&self.state(), kind, bytes_end)
+    /// The files of this kind that are durable, undamaged and shorter than `shorter_than`. Sorted.
+    pub fn intact_files(&self, kind: FileKind, shorter_than: u64) -> Vec<String> {
+        rot::intact_files(&self.state(), kind, shorter_than)
     }
 
     /// The contents of a file as a process sees them; `None` when it does not exist.

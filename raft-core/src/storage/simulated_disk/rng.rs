@@ -84,7 +84,7 @@ impl Rng {
     }
 
     /// A duration from `low` to `high`, in which each order of magnitude is equally likely.
-    pub fn log_span(&mut self, low: Duration, high: Duration) -> Duration {
+    pub fn log_uniform_duration(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.log_uniform(low.as_nanos() as u64, high.as_nanos() as u64))
     }
 

@@ -157,7 +157,7 @@ fn candidates(state: &State, kind: FileKind) -> Vec<Candidate> {
     let last_used = last_used_segment(state);
     let candidate = |(path, inode, file): (&String, u64, &File)| {
         let is_durable =
-            |sector: &u64| !file.dirty.contains(*sector) && !file.given_up.contains(*sector);
+            |sector: &u64| !file.dirty.contains(*sector) && !file.sync_failed.contains(*sector);
         let in_use = file.live.sectors_in_use().map(|it| it.0).filter(is_durable).collect();
         let (mut proven_end, mut cut_len_min) = (u64::MAX, 0);
         if kind == FileKind::Wal && last_used.as_ref().is_none_or(|last| last <= path) {
@@ -178,10 +178,10 @@ impl Candidate {
     }
 }
 
-/// See [`SimulatedDisk::sound_files`](super::SimulatedDisk::sound_files).
-pub(super) fn sound_files(state: &State, kind: FileKind, bytes_end: u64) -> Vec<String> {
+/// See [`SimulatedDisk::intact_files`](super::SimulatedDisk::intact_files).
+pub(super) fn intact_files(state: &State, kind: FileKind, shorter_than: u64) -> Vec<String> {
     let sound = undamaged_files(state, kind)
-        .filter(|(_, _, file)| file.is_durable() && file.live.len < bytes_end);
+        .filter(|(_, _, file)| file.is_durable() && file.live.len < shorter_than);
     sound.map(|(path, ..)| path.clone()).collect()
 }
 

@@ -289,7 +289,7 @@ impl State {
                 digest.write_u64(sector);
                 digest.write(bytes);
             }
-            for (sector, earlier) in file.dirty.iter().chain(file.given_up.iter()) {
+            for (sector, earlier) in file.dirty.iter().chain(file.sync_failed.iter()) {
                 digest.write_u64(sector);
                 digest.write(earlier.as_ref().map_or(&[], |bytes| &bytes[..]));
             }

@@ -107,12 +107,12 @@ pub fn story_config() -> Config {
 }
 
 /// A new cluster of `size` nodes n1, n2 ..., without a transcript. Does not wait for a leader.
-pub fn ready_cluster(size: u64) -> Cluster {
-    ready_cluster_with(size, |_| {})
+pub fn new_cluster(size: u64) -> Cluster {
+    new_cluster_with(size, |_| {})
 }
 
-/// Like `ready_cluster`, but `change_config` can change the settings.
-pub fn ready_cluster_with(size: u64, change_config: fn(&mut Config)) -> Cluster {
+/// Like `new_cluster`, but `change_config` can change the settings.
+pub fn new_cluster_with(size: u64, change_config: fn(&mut Config)) -> Cluster {
     let mut story = Story::new();
     change_config(&mut story.cluster.config);
     story.cluster.keeps_transcript = false;

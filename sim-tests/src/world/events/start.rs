@@ -40,7 +40,8 @@ impl<A: App> World<A> {
         }
         host.incarnation += 1;
         host.process = Process::Opening;
-        let takes = host.rng.log_span(Duration::from_micros(500), Duration::from_millis(20));
+        let takes =
+            host.rng.log_uniform_duration(Duration::from_micros(500), Duration::from_millis(20));
         self.schedule_on(machine, takes, ProcessEvent::Opened);
     }
 
