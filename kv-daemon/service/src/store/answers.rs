@@ -12,6 +12,7 @@
 //! answer there.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use raft_core::state_machine::Malformed;
@@ -19,7 +20,6 @@ use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::codec;
 use super::ordered_map::OrderedMap;
 use super::record::Key;
 use crate::reader::{Reader, put_varint};
@@ -47,8 +47,8 @@ pub(crate) const FORGET: u8 = 7;
 /// How much memory the answers may take: enough for about 200,000 typical answers.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// The memory overhead of an answer, in addition to its keys and its encoded reply.
-const ANSWER_BYTES: u64 = 250;
+/// The memory overhead of an answer, in addition to its retry key and its results.
+const ANSWER_BYTES: u64 = 200;
 
 /// The kept answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,17 +75,12 @@ pub(crate) struct Answered {
     command: u64,
     /// The part of the write's first key that decides its slot; `None` if the write has no key.
     pub routing_key: Option<Key>,
-    reply: EncodedReply,
+    /// Shared, so that copying a part of the map, or taking a snapshot, copies no results.
+    reply: Arc<StoredReply>,
 }
 
-/// A [`StoredReply`] in bincode. Every snapshot contains it, but few are ever asked for again. So it
-/// is encoded once, and decoded only for a retry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Bytes")]
-struct EncodedReply(Bytes);
-
 /// The replies that are kept: those to commands that were carried out.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum StoredReply {
     Transaction(TransactionResult),
     Granted { id: u64, ttl_ms: u64 },
@@ -156,7 +151,7 @@ impl Answers {
     /// is the command's `fingerprint`.
     pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
         match self.by_key.get(retry_key) {
-            Some(answered) if answered.command == command => Some(answered.reply.decode().into()),
+            Some(answered) if answered.command == command => Some((*answered.reply).clone().into()),
             Some(_) => Some(Reply::RetryKeyReused),
             None if BYTES_MAX < self.bytes => Some(Reply::TooManyAnswers),
             None => None,
@@ -185,7 +180,7 @@ impl Answers {
         }
         self.insert(
             RetryKey::new(retry_key),
-            Answered { index: index.0, command, routing_key, reply: EncodedReply::of(&reply) },
+            Answered { index: index.0, command, routing_key, reply: Arc::new(reply) },
         );
     }
 
@@ -255,13 +250,6 @@ impl Answers {
         stored
     }
 
-    /// About how many bytes the encoding of [`Answers::to_stored`] takes.
-    pub fn encoded_bytes_estimate(&self) -> usize {
-        /// The index, the fingerprint and three lengths.
-        const NUMBERS_BYTES: u64 = 20;
-        (self.bytes - self.by_key.len() as u64 * (ANSWER_BYTES - NUMBERS_BYTES)) as usize
-    }
-
     /// Rebuilds the answers from a snapshot, and validates them. The error says what is wrong with
     /// them.
     pub fn restore(stored: StoredAnswers) -> Result<Answers, &'static str> {
@@ -286,28 +274,20 @@ pub(crate) fn is_retry_key(key: &Key) -> bool {
 impl Answered {
     /// About how much memory the answer takes.
     pub fn bytes(&self, key: &RetryKey) -> u64 {
+        let results = match &*self.reply {
+            StoredReply::Transaction(result) => &result.operations[..],
+            StoredReply::Granted { .. } | StoredReply::LeasesEnded { .. } => &[],
+        };
+        let bytes = |result: &OperationResult| match result {
+            OperationResult::Got(Some(record)) => record.value.len() as u64,
+            OperationResult::Listed(listed) => {
+                listed.items.iter().map(|(key, it)| (key.len() + it.value.len()) as u64 + 100).sum()
+            }
+            _ => 0,
+        };
+        let results: u64 = results.iter().map(|result| 64 + bytes(result)).sum();
         let routing_key = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
-        ANSWER_BYTES + (2 * key.as_bytes().len() + routing_key + self.reply.0.len()) as u64
-    }
-}
-
-impl EncodedReply {
-    fn of(reply: &StoredReply) -> EncodedReply {
-        let mut bytes = Vec::with_capacity(64);
-        codec::encode(reply, &mut bytes);
-        EncodedReply(raft_core::buffer::from_vec(bytes))
-    }
-
-    fn decode(&self) -> StoredReply {
-        codec::decode(&self.0).expect("the reply was encoded here, or checked when it arrived")
-    }
-}
-
-impl TryFrom<Bytes> for EncodedReply {
-    type Error = String;
-
-    fn try_from(bytes: Bytes) -> Result<EncodedReply, String> {
-        codec::decode::<StoredReply>(&bytes).map(|_| EncodedReply(bytes))
+        ANSWER_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
     }
 }
 
@@ -336,23 +316,5 @@ impl From<StoredReply> for Reply {
                 Reply::LeasesEnded { deleted, revision }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `EncodedReply::decode` relies on this.
-    #[test]
-    fn a_reply_that_cannot_be_decoded_is_refused_when_it_arrives() {
-        let arrives = |reply: EncodedReply| {
-            let mut bytes = Vec::new();
-            codec::encode(&Answered { index: 1, command: 2, routing_key: None, reply }, &mut bytes);
-            codec::decode::<Answered>(&bytes)
-        };
-        let valid = EncodedReply::of(&StoredReply::Granted { id: 7, ttl_ms: 1000 });
-        assert_eq!(arrives(valid.clone()).map(|answered| answered.reply), Ok(valid.clone()));
-        assert!(arrives(EncodedReply(valid.0.slice(..2))).is_err());
     }
 }

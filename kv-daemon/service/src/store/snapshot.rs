@@ -11,7 +11,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | version of the format: 6 |
+//! | 1 | version of the format: 5 |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -68,7 +68,7 @@ use crate::store::ordered_map::Builder;
 use crate::store::record::{COUNTER_MAX, Key, Stored};
 use crate::store::{Store, codec};
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 5;
 const HEADER_BYTES: usize = 41;
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
@@ -230,7 +230,6 @@ fn extras_bytes(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     if *leases != Leases::default() || *answers != Answers::default() || *moves != Moves::default()
     {
-        bytes.reserve(answers.encoded_bytes_estimate());
         // bincode encodes this tuple like the fields of `Extras`.
         codec::encode(&(leases.to_stored(), answers.to_stored(), moves), &mut bytes);
     }

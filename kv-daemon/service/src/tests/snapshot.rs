@@ -41,7 +41,7 @@ fn contains(store: &SharedStore, key: &[u8]) -> bool {
 fn a_snapshot_has_these_bytes() {
     let store = store_of(&[put("b", "xy"), put("a", ""), put("b", "z")]);
     // Revision 4, two records, a history from revision 0 on with three changes, and nothing else.
-    let header = b"\x06\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
+    let header = b"\x05\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
         \0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
     let a = b"\x03\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\
         \0\0\0\0\0\0\0\0\0\0\0\0\x01\0a";
@@ -146,7 +146,7 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
         ("nothing", vec![], "it ends after 0 of 0 records"),
         ("an empty piece", vec![Bytes::new()], "a piece of 0 bytes"),
         ("a piece too large", vec![too_large], "a piece of 1048577 bytes"),
-        ("another version", with(0, 3), "version 3, only 6 is known"),
+        ("another version", with(0, 3), "version 3, only 5 is known"),
         ("an impossible revision", with(8, 0xff), "a store at revision 18374686479671623"),
         ("an impossible version", with(first + 23, 0xff), "written 18374686479671623681 times"),
         ("invalid ownership", with(33, 2), "invalid ownership: "),
