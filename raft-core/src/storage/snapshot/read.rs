@@ -14,7 +14,6 @@ use crate::storage::disk::DiskFile;
 use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
-use crate::yielding::yield_if_due;
 
 /// How many bytes are read at once.
 const BUFFER_BYTES: u64 = 256 << 10;
@@ -201,9 +200,6 @@ impl SnapshotReader {
             return Err(
                 self.damage(format!("{what} of {need} bytes"), format!("{left} to the end"))
             );
-        }
-        if 0 < self.at {
-            yield_if_due();
         }
         self.buffer.drain(..self.used);
         self.used = 0;

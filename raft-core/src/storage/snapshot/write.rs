@@ -14,13 +14,9 @@ use crate::storage::disk::{DiskFile, SLICE_BYTES};
 use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
-use crate::yielding::yield_if_due;
 
 /// About how many bytes of records are collected before they are written.
 const BUFFER_BYTES: usize = 256 << 10;
-
-/// How many bytes are written before other threads may run: about 50 us of work for the kernel.
-const STEP_BYTES: usize = 64 << 10;
 
 /// A snapshot that is being written. If it is dropped before [`SnapshotWriter::finish`], or after
 /// an error, its file is removed.
@@ -177,13 +173,8 @@ impl TemporaryFile {
     /// Writes `bytes`, and syncs after every `SLICE_BYTES`, so that other files never wait long for
     /// the disk.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        for (number, step) in bytes.chunks(STEP_BYTES).enumerate() {
-            if 0 < number {
-                yield_if_due();
-            }
-            let written = self.file.write_at(offset + (number * STEP_BYTES) as u64, step);
-            written.map_err(self.snapshots.disk().failed("write", &self.path))?;
-        }
+        let written = self.file.write_at(offset, bytes);
+        written.map_err(self.snapshots.disk().failed("write", &self.path))?;
         self.unsynced += bytes.len() as u64;
         if SLICE_BYTES <= self.unsynced { self.sync() } else { Ok(()) }
     }
