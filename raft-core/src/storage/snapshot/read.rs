@@ -14,6 +14,7 @@ use crate::storage::disk::DiskFile;
 use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
+use crate::yielding::yield_if_due;
 
 /// How many bytes are read at once.
 const BUFFER_BYTES: u64 = 256 << 10;
@@ -98,6 +99,7 @@ impl SnapshotReader {
     /// The next piece, in a buffer of its own. Returns `None` at the end, after checking the number
     /// of pieces and both digests (in the footer and in the header).
     pub fn next_piece(&mut self) -> Result<Option<Bytes>, StorageError> {
+        self.yield_if_large();
         let Some(record_length) = self.next_record()? else { return Ok(None) };
         let piece = Bytes::copy_from_slice(&self.unused()[RECORD_HEAD_BYTES..record_length]);
         self.take_record(record_length);
@@ -113,7 +115,9 @@ impl SnapshotReader {
     }
 
     pub(super) fn verify(mut self) -> Result<SnapshotMeta, StorageError> {
-        while self.check_piece()? {}
+        while self.check_piece()? {
+            self.yield_if_large();
+        }
         Ok(self.meta)
     }
 
@@ -137,6 +141,13 @@ impl SnapshotReader {
                 Ok(Some(record_length))
             }
             Err(len) => Err(self.damage("a piece's length".into(), len.to_string())),
+        }
+    }
+
+    /// Lets other threads run between the pieces of a large snapshot.
+    fn yield_if_large(&self) {
+        if BUFFER_BYTES < self.at {
+            yield_if_due();
         }
     }
 

@@ -12,6 +12,10 @@ use crate::state_machine::Malformed;
 use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
+use crate::yielding::yield_if_due;
+
+/// How many bytes of a chunk are written before other threads may run: about 50 us of work.
+const STEP_BYTES: usize = 64 << 10;
 
 /// Why a received snapshot was not accepted.
 #[derive(Clone, Debug)]
@@ -72,7 +76,12 @@ impl SnapshotReceiver {
             let text = format!("a chunk up to {end} of a body of {}", self.meta.body_bytes);
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
-        self.tmp.write(self.header_length + offset, data)?;
+        for (number, step) in data.chunks(STEP_BYTES).enumerate() {
+            if 0 < number {
+                yield_if_due();
+            }
+            self.tmp.write(self.header_length + offset + (number * STEP_BYTES) as u64, step)?;
+        }
         self.received = self.received.max(end);
         Ok(())
     }
