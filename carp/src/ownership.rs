@@ -41,8 +41,8 @@ pub struct Ownership {
 /// What a cluster remembers about moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MoveRecords {
-    /// The owner and the slot epoch of each slot that has moved from or to this cluster after the
-    /// map was made. The owner is a member of the map.
+    /// The owner and the slot epoch of each slot whose move from or to this cluster is not in the
+    /// map yet. The owner is a member of the map.
     pub unpublished: BTreeMap<Slot, (MemberId, u32)>,
     /// Slots in which this cluster may have outdated keys that it has to drop.
     pub leftovers: BTreeSet<Slot>,
@@ -140,8 +140,8 @@ impl fmt::Display for MapRefused {
                 write!(
                     f,
                     "the cluster that would get the map holds {keys} {noun} in slots that the map \
-                     assigns to other clusters; only an empty cluster can join others, but empty \
-                     clusters can be added to one that has keys (kv carp add)"
+                     assigns to other clusters; a cluster that has keys cannot join other clusters, \
+                     so add empty clusters to it instead (kv carp add)"
                 )
             }
         }
@@ -199,7 +199,8 @@ impl Ownership {
             }
             !is_settled
         });
-        // A map takes away a slot that we serve only if this cluster was declared lost
+        // Normally we release a slot before the map shows its new owner. The new map can assign a
+        // slot that we still serve to another cluster only if this cluster was declared lost
         // (`ShardMap::forget`), or was restored from a backup taken before the slot moved.
         let is_taken = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
         let taken: Vec<Slot> = map.slots().all().filter(is_taken).collect();

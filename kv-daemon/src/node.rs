@@ -177,8 +177,9 @@ impl KvNode {
     /// from its cluster, or it lost its disk and formed a new cluster while its former cluster
     /// still lists it as a member.
     fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
-        // Check this only if the current process formed the cluster. A node of a cluster formed
-        // earlier may simply have the address of a former member of the other cluster.
+        // Another cluster that contacts this node suggests a lost disk only if this process has
+        // just formed its own cluster. If our cluster is older, this node may simply be reusing the
+        // address of one of the other cluster's former members.
         if self.forms_alone.load(Ordering::Relaxed)
             && let Some(cluster) = serving.expected_by(status)
         {

@@ -14,7 +14,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
 use raft_core::membership::Member;
-use raft_core::node::{RecoverError, StoppedLog, StoppedNode, create_recovered, random_bits};
+use raft_core::node::{LogSummary, RecoverError, StoppedNode, create_recovered, random_bits};
 use raft_core::storage::StorageOptions;
 use raft_core::storage::error::StorageError;
 use raft_core::types::ClusterId;
@@ -37,7 +37,7 @@ struct Stopped {
     /// `--encryption-key-file`.
     key_file: Option<PathBuf>,
     cluster: ClusterId,
-    nodes: Vec<(StoppedNode, StoppedLog)>,
+    nodes: Vec<(StoppedNode, LogSummary)>,
     directories: Vec<Directory>,
     /// The index in `nodes` of the node with the newest log.
     best: usize,
@@ -177,7 +177,7 @@ fn write_directory(
     files: &DataFiles,
     dir: &Path,
     node: &StoppedNode,
-    log: &StoppedLog,
+    log: &LogSummary,
     store: &SharedStore,
 ) -> Result<(), RecoverError> {
     create_recovered(&files.open(dir)?, node, log, store, &StorageOptions::new(random_bits()))
@@ -194,7 +194,7 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), StorageError> {
     renamed.map_err(|error| StorageError::io(to.display().to_string(), "create", error))
 }
 
-fn describe(dir: &Path, node: &StoppedNode, log: &StoppedLog, store: &SharedStore) -> Directory {
+fn describe(dir: &Path, node: &StoppedNode, log: &LogSummary, store: &SharedStore) -> Directory {
     let members = log.membership.members();
     Directory {
         path: dir.to_owned(),
@@ -210,7 +210,7 @@ fn describe(dir: &Path, node: &StoppedNode, log: &StoppedLog, store: &SharedStor
 
 fn start_commands(
     node: &StoppedNode,
-    log: &StoppedLog,
+    log: &LogSummary,
     dir: &Path,
     key_file: Option<&Path>,
 ) -> StartCommands {

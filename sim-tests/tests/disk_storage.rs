@@ -188,7 +188,8 @@ impl Node {
         self.acknowledged = self.entries.len();
         self.hard_state = self.written_hard_state;
 
-        // After a write, a crash may lose only removals and unfinished files.
+        // After a write, the only unsynced changes may be file deletions and changes to `.tmp`
+        // files.
         let at_risk = self.disk.unsynced();
         let may_be_lost = |item: &Unsynced| match item {
             Unsynced::DirectoryChange(change) => {
@@ -447,7 +448,7 @@ fn each_kind_of_rot_changes_only_data_whose_loss_can_be_noticed() {
             assert!(after.len() < before[at].len() && before[at].starts_with(&after));
             assert!(
                 at < last_used || used(&before[at]) <= after.len(),
-                "used bytes of the last segment are cut off"
+                "the cut removes used bytes of the last segment"
             );
             continue;
         }

@@ -1,7 +1,7 @@
 //! The binary format of forwarded requests and their answers.
 //!
 //! ```text
-//! request   0  len u32 4  length of all after `crc`   answer   0  len u32 4
+//! request   0  len u32 4  number of bytes after `crc`   answer   0  len u32 4
 //!           4  crc u32 4  CRC-32 of the same                   4  crc u32 4
 //!           8  cluster u64 8                                   8  id  u64 8
 //!          16  from    u64 8                                  16  result

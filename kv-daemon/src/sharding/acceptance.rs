@@ -1,6 +1,7 @@
-//! Asks the other clusters whether they would accept a shard map, before it is installed here as
-//! the first one. A cluster refuses its first map if it holds keys in slots (hash buckets of keys)
-//! of other clusters. If the remaining clusters used that map anyway, those keys would be missing.
+//! Before this cluster installs its first shard map, asks the other clusters whether they would
+//! accept that map. A cluster refuses its first map if it holds keys in slots (hash buckets of
+//! keys) of other clusters. If the remaining clusters used that map anyway, those keys would be
+//! missing.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use kv_client::pool::Call;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks every member of the map except this cluster, `me`. The error message names each cluster
-/// that refuses the map. Clusters may be down: they check the map when they get it.
+/// that refuses the map. A cluster that does not answer is skipped: it checks the map later, when
+/// it receives it.
 pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Result<(), String> {
     let mut call = Call::new(Method::PUT, "/carp?dry_run");
     call.body = Bytes::from(map.to_json());

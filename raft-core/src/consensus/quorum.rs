@@ -25,8 +25,8 @@ pub fn reached<T: Ord + Copy>(membership: &Membership, value: impl Fn(NodeId) ->
     let reached_by_majority = |voters: &BTreeSet<NodeId>| -> Option<T> {
         let mut values: Vec<T> = voters.iter().map(|id| value(*id)).collect();
         values.sort_unstable();
-        // In ascending order, the value at (n - 1) / 2 and those after it are n/2 + 1 of n values:
-        // the smallest majority.
+        // Of n sorted values, the last n/2 + 1 are the smallest majority. The lowest of them is at
+        // index (n - 1) / 2.
         values.len().checked_sub(1).map(|top| values[top / 2])
     };
     let incoming = reached_by_majority(membership.voters())?;

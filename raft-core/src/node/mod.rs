@@ -8,7 +8,7 @@
 //! | `snapshot-writer` | writes snapshots of our own state | the raft thread |
 //! | `snapshot-reader` | reads snapshots, for followers and our own state | the raft thread |
 //! | `submit` | takes submitted commands to the leader | the raft thread |
-//! | `member` | calls silent members, records new addresses; only after [`Node::open_member`] | the raft thread |
+//! | `member` | contacts members that it has not heard from, records new addresses; only after [`Node::open_member`] | the raft thread |
 //!
 //! **Which thread does the work.** On an idle machine the latency of a request depends on how many
 //! threads are woken one after the other, so the node wakes as few as the protocol allows. The
@@ -64,7 +64,7 @@ pub use member::{Discovery, MemberOptions};
 pub use metrics::{NodeMetrics, SYNC_BUCKETS_MICROS};
 pub use open::{Node, OpenedNode, random_bits};
 pub use options::NodeOptions;
-pub use recover::{RecoverError, StoppedLog, StoppedNode, create_recovered, form_with_state};
+pub use recover::{LogSummary, RecoverError, StoppedNode, create_recovered, form_with_state};
 pub use status::NodeStatus;
 pub use submission::{Stage, Submission};
 pub use ticket::Ticket;

@@ -39,7 +39,7 @@ pub struct StoppedNode {
 
 /// A summary of a stopped node's log: positions, members and term.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoppedLog {
+pub struct LogSummary {
     /// The last entry. A node with a higher position (by term first, then by index) is more up to
     /// date.
     pub last: LogPosition,
@@ -92,7 +92,7 @@ impl StoppedNode {
 
     /// Restores the snapshot and applies *every* entry after it, committed or not. `state` must be
     /// empty.
-    pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<StoppedLog, RecoverError> {
+    pub fn restore<S: StateMachine>(&self, state: &mut S) -> Result<LogSummary, RecoverError> {
         let (snapshots, recovered) = Storage::read(Arc::clone(&self.disk), &self.meta)?;
         let membership = recovered.memberships().next().cloned().ok_or(RecoverError::NoData)?;
         let snapshot = recovered.snapshot.as_ref().map(|meta| meta.position);
@@ -112,7 +112,7 @@ impl StoppedNode {
         }
         check_state(state)?;
         let members = recovered.memberships().flat_map(Membership::members);
-        Ok(StoppedLog {
+        Ok(LogSummary {
             last: recovered.last(),
             snapshot,
             membership,
@@ -136,7 +136,7 @@ impl StoppedNode {
 pub fn create_recovered<S: StateMachine>(
     disk: &Arc<dyn Disk>,
     old: &StoppedNode,
-    log: &StoppedLog,
+    log: &LogSummary,
     state: &S,
     options: &StorageOptions,
 ) -> Result<Meta, RecoverError> {

@@ -15,9 +15,8 @@
 //! |---|---|
 //! | return from `send` at once, also if the peer is dead, slow or unknown | the whole node waits meanwhile |
 //! | bound its queues, and drop what does not fit | a slow peer must not use up the memory |
-//! | deliver a message unchanged or not at all, and only within its cluster | Raft trusts what it
-//! receives |
-//! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | a follower that misses one entry can never continue |
+//! | deliver a message unchanged or not at all, and only within its cluster | Raft trusts what it receives |
+//! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | a follower could never get past an entry that is too large to send |
 //! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | a busy leader would be replaced |
 //! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
 //! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart and move |

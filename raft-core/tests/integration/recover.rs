@@ -10,7 +10,7 @@ use crate::wal_support::{
 use bytes::Bytes;
 use raft_core::membership::Membership;
 use raft_core::node::{
-    RecoverError, StoppedLog, StoppedNode, create_recovered, form_with_state, join,
+    LogSummary, RecoverError, StoppedNode, create_recovered, form_with_state, join,
 };
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
 use raft_core::storage::Storage;
@@ -64,7 +64,7 @@ fn words(of: &[(u64, u64)]) -> Vec<Bytes> {
     of.iter().map(command).collect()
 }
 
-fn read(disk: &SimulatedDisk) -> (StoppedNode, StoppedLog, Words) {
+fn read(disk: &SimulatedDisk) -> (StoppedNode, LogSummary, Words) {
     let mut words = Words::default();
     let node = StoppedNode::open(disk.handle()).unwrap();
     let log = node.restore(&mut words).unwrap();

@@ -1,5 +1,5 @@
-//! Snapshots of a replica: it never takes two at the same time, and restores a received one piece
-//! by piece.
+//! Tests of a replica's snapshots. A replica never takes two snapshots at the same time. When it
+//! receives a snapshot, it restores it piece by piece.
 //!
 //! The "mark" of a snapshot is the record in the log that says that the snapshot file is durable.
 //! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.

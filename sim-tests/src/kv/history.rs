@@ -22,7 +22,7 @@ pub struct History {
     log: Vec<LoggedCommand>,
     /// How many events were recorded.
     event_count: u64,
-    answered: AnsweredState,
+    answered: HighestAnswered,
     /// For each cluster: the index of its last command in `log`.
     last_logged: [Index; CLUSTERS_MAX as usize],
     /// By retry key: the cluster that carried out the write. Only used if there are several
@@ -40,9 +40,9 @@ pub struct Operation {
     /// When the client learned the result; `None` while the request is open.
     pub end: Option<Timestamp>,
     pub ending: Ending,
-    /// The newest state in any answer before the operation began. A linearizable operation must not
-    /// be answered from an older state.
-    pub answered_before: AnsweredState,
+    /// The highest log index and revision that any client had been answered from when this
+    /// operation began. A linearizable operation must not be answered from an older state.
+    pub answered_before: HighestAnswered,
     /// For a write with a retry key in a run with several clusters: the cluster that carried it
     /// out. The answer has a revision of that cluster, even if a retry got it from another one.
     pub carried_out_in: Option<Cluster>,
@@ -78,13 +78,13 @@ pub enum Ending {
 
 /// The newest state of each cluster in any answer so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AnsweredState {
+pub struct HighestAnswered {
     /// For each cluster: the highest index and the highest revision in the answers to writes and
     /// linearizable reads.
     clusters: [(Index, u64); CLUSTERS_MAX as usize],
 }
 
-impl AnsweredState {
+impl HighestAnswered {
     pub fn of(&self, cluster: Cluster) -> (Index, u64) {
         self.clusters[usize::from(cluster.0)]
     }

@@ -1,6 +1,7 @@
 //! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps. Exit
 //! code 8 if they differ or if a node does not answer. While slots move, the map changes all the
-//! time, so a node may lag behind as long as it has the same plan.
+//! time, so an older map is accepted if it has the same plan: the same members, and the same final
+//! owner for each slot.
 
 use carp::ShardMap;
 use futures_util::future::join_all;

@@ -38,7 +38,7 @@ use kv_service::watch::{Interruption, Watch};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How often an idle watch wakes up to check its token and to see if a `progress` event is due.
-const QUIET_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest `?wait=`.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -210,7 +210,7 @@ impl Events {
                 }
                 Ok(_) if self.open.has_ended() => return None,
                 Ok(_) => {
-                    let _ = tokio::time::timeout(QUIET_INTERVAL, self.open.changed()).await;
+                    let _ = tokio::time::timeout(IDLE_CHECK_INTERVAL, self.open.changed()).await;
                 }
                 Err(Interruption::Moved) => {
                     let data = redirect(serving, self.watch.range())?.to_json();

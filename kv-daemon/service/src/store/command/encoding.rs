@@ -1,8 +1,10 @@
 //! The bytes of a transaction in the log.
 //!
 //! Integers are LEB128: 7 bits per byte, the lowest first. Keys and values are stored as raw bytes,
-//! so that a value in the store can be a slice of the log entry. In the tables, `int` is such an
-//! integer, `n` is a run of raw bytes, and an empty first column refers to another table.
+//! so that a value in the store can be a slice of the log entry. In the tables, the first column
+//! gives the size of a field: a number of bytes, `int` for a LEB128 integer, or `n` for a run of
+//! raw bytes. If it is empty, the row either continues the previous one or names a part that has
+//! its own table (lists, keys, compare, operation).
 //!
 //! | bytes | field |
 //! |---|---|
@@ -26,7 +28,7 @@
 //! | compare | field |
 //! |---|---|
 //! | 1 | test: 1 version, 2 create revision, 3 mod revision, 4 value, 7 lease |
-//! | | test: 5 mod revision among, 6 mod revision not among |
+//! | | (the same byte) 5 mod revision is in a list, 6 mod revision is not in a list |
 //! | | keys |
 //! | 1 | tests 1 to 4 and 7: relation: 1 equal, 2 not equal, 3 greater, 4 less |
 //! | int | tests 1 to 3 and 7: the number |
@@ -48,7 +50,7 @@
 //! | | transaction: the lists |
 //! | int, n | 6 to 8: key length, key |
 //! | int | 7: time to live in milliseconds; 8: the id of the lease |
-//! | 1, 1 | query: as the first byte of a list; what to sort by ([`SortBy`]) |
+//! | 1, 1 | query: the same flags byte as for list, then what to sort by ([`SortBy`]) |
 //! | int each | query: revision + 1 (0 for the current one), limit |
 //! | int each | query: lowest and highest create revision, lowest and highest mod revision |
 //! | | query: keys, always a range |
