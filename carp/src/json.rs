@@ -14,9 +14,9 @@
 //! significant bit first. For example, 4 bits are enough if no slot epoch is more than 15 above the
 //! smallest. For 16,384 slots that is 8 KiB, or 11 KB as base64.
 //!
-//! While slots are planned to move, `slot_targets` has the target of each slot, in the same form as
-//! `slot_owners`, and `slots_planned` says how many slots the plan moves in total. `pace` is left
-//! out if it is the default ([`Pace`]).
+//! While slots are planned to move, `slot_targets` has the target (the planned owner) of each slot,
+//! in the same form as `slot_owners`, and `slots_planned` says how many slots the plan moves in
+//! total. `pace` is left out if it is the default ([`Pace`]).
 //!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
@@ -306,7 +306,7 @@ impl ShardMap {
     /// Parses the output of [`ShardMap::to_json`], from any release that uses the same format
     /// version and scheme.
     pub fn from_json(json: &[u8]) -> Result<ShardMap, ShardMapError> {
-        let parsed = read(json)?;
+        let parsed = parse_map_json(json)?;
         parsed.scheme.ok_or(ShardMapError::Missing("scheme"))?;
         let epoch = parsed.epoch.ok_or(ShardMapError::Missing("epoch"))?;
         let bits = parsed.slot_bits.ok_or(ShardMapError::Missing("slot_bits"))?;
@@ -328,7 +328,7 @@ impl ShardMap {
             slots,
             seed: parsed.seed.ok_or(ShardMapError::Missing("seed"))?,
             ttl_s: parsed.ttl_s.unwrap_or(ShardMap::TTL_S),
-            members: members(parsed.members)?,
+            members: parse_members(parsed.members)?,
             slot_owners,
             slot_epochs,
             slot_targets,
@@ -356,13 +356,13 @@ impl ShardMap {
     /// # Ok::<(), carp::ShardMapError>(())
     /// ```
     pub fn create_from_json(bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
-        let parsed = read(bytes)?;
+        let parsed = parse_map_json(bytes)?;
         if parsed.slot_owners.is_some() {
             return ShardMap::from_json(bytes);
         }
         let bits = parsed.slot_bits.unwrap_or(SlotBits::DEFAULT.bits());
         let slots = SlotBits::new(bits).ok_or(ShardMapError::SlotBits(bits))?;
-        let members = members(parsed.members)?;
+        let members = parse_members(parsed.members)?;
         let mut map =
             ShardMap::with_members(&parsed.name, slots, parsed.seed.unwrap_or(0), members)?;
         map.epoch = parsed.epoch.unwrap_or(map.epoch);
@@ -380,7 +380,7 @@ impl ShardMap {
     /// The caller still has to pass the result to [`ShardMap::replace`], which checks whether the
     /// result may replace this map.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
-        let parsed = read(bytes)?;
+        let parsed = parse_map_json(bytes)?;
         let complete = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
         let targets = complete.transpose()?.map(|map| map.slot_targets);
         let same_map = parsed.name == self.name
@@ -399,7 +399,7 @@ impl ShardMap {
         let mut updated = self.clone();
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
         updated.pace = parsed.pace.unwrap_or(self.pace);
-        let members = members(parsed.members)?;
+        let members = parse_members(parsed.members)?;
         // If the text describes the current map, do not plan again: that could change the targets.
         let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
         if epoch != self.epoch || members != self.members || !has_same_targets {
@@ -446,27 +446,27 @@ impl SlotEpochs {
     }
 }
 
-fn read(bytes: &[u8]) -> Result<MapJson, ShardMapError> {
+fn parse_map_json(bytes: &[u8]) -> Result<MapJson, ShardMapError> {
     if JSON_BYTES_MAX < bytes.len() {
         return Err(ShardMapError::TooLong { length: bytes.len() });
     }
     // Truncate serde's error message: it can quote the input, which may be very long.
-    let json = |error: serde_json::Error| {
+    let json_error = |error: serde_json::Error| {
         ShardMapError::Json(
             error.to_string().chars().filter(|c| !c.is_control()).take(200).collect(),
         )
     };
-    let head: Head = serde_json::from_slice(bytes).map_err(json)?;
+    let head: Head = serde_json::from_slice(bytes).map_err(json_error)?;
     if head.carp != VERSION {
         return Err(ShardMapError::Version(head.carp));
     }
     if let Some(other) = head.scheme.filter(|scheme| scheme != SCHEME) {
         return Err(ShardMapError::Scheme(excerpt(&other)));
     }
-    serde_json::from_slice(bytes).map_err(json)
+    serde_json::from_slice(bytes).map_err(json_error)
 }
 
-fn members(texts: Vec<MemberJson>) -> Result<Vec<Member>, ShardMapError> {
+fn parse_members(texts: Vec<MemberJson>) -> Result<Vec<Member>, ShardMapError> {
     let member = |text: MemberJson| {
         let MemberJson { id, weight, state, urls, slots: _ } = text;
         Ok(Member { id: member_id(id)?, weight, urls, state })

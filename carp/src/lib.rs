@@ -42,7 +42,8 @@
 //!
 //! - [`slots`]: the slot of a key, and how the members rank for a slot. Integer arithmetic only.
 //! - [`plan`]: quotas, and the fewest moves that meet them.
-//! - [`shard_map`]: members, the owner and the target of each slot, and the epoch; always valid.
+//! - [`shard_map`]: members, the current and the planned owner of each slot, and the epoch
+//!   (version). A `ShardMap` is always valid.
 //! - [`json`]: reads and writes the map as JSON.
 //! - [`ownership`]: which slots one cluster serves, according to that cluster's Raft log.
 //! - [`moves`]: the steps by which slots move from one cluster to another.

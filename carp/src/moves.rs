@@ -182,8 +182,9 @@ impl Ownership {
         may_begin
     }
 
-    /// Records that all data of the open import has arrived. `received` is from
-    /// [`Ownership::exported`]. Returns false if it names slots that are not being imported.
+    /// Records that all data of the open import has arrived. `received` is the result of
+    /// [`Ownership::exported`] at the source. Returns false if it names slots that are not being
+    /// imported.
     pub fn complete_import(&mut self, received: Vec<(Slot, u32)>) -> bool {
         let is_importing = |(slot, _): &(Slot, u32)| {
             self.map.slots().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
@@ -280,9 +281,9 @@ impl Ownership {
                 && !self.moves.unpublished.contains_key(slot)
         };
         let mut slots: Vec<Slot> = wanted.iter().copied().filter(may_export).collect();
-        let may_be_known =
+        let may_be_repeated =
             self.export_state(id).is_some() || epoch < self.moves.exports_known_since;
-        if may_be_known || (slots.is_empty() && self.map.epoch() < epoch) {
+        if may_be_repeated || (slots.is_empty() && self.map.epoch() < epoch) {
             return;
         }
         let lease = slots.iter().find_map(|slot| lease_of(*slot));

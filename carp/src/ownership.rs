@@ -187,17 +187,17 @@ impl Ownership {
         let MoveRecords { unpublished, leftovers, .. } = &mut next.moves;
         unpublished.retain(|slot, (owner, slot_epoch)| {
             // A cluster that is no longer a member has nothing left to publish.
-            let is_settled = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
+            let is_published = !is_member || Some(*slot_epoch) <= map.slot_epoch(*slot);
             let is_owner_gone = map.member(owner).is_none();
             // The new owner serves the slot, or is lost for good. In both cases our keys are
             // outdated.
-            if owner != me && (is_settled || is_owner_gone) {
+            if owner != me && (is_published || is_owner_gone) {
                 leftovers.insert(*slot);
             }
-            if !is_settled && is_owner_gone {
+            if !is_published && is_owner_gone {
                 (*owner, *slot_epoch) = (me.clone(), slot_epoch.saturating_add(1));
             }
-            !is_settled
+            !is_published
         });
         // Normally we release a slot before the map shows its new owner. The new map can assign a
         // slot that we still serve to another cluster only if this cluster was declared lost
@@ -257,7 +257,7 @@ impl Ownership {
         self.others().next().is_some()
     }
 
-    /// The state of a slot in this cluster. Asserts that the map has the slot.
+    /// The state of a slot in this cluster. Panics if the slot does not exist.
     #[inline]
     pub fn slot_state(&self, slot: Slot) -> SlotState {
         self.slots[usize::from(slot.0)]
@@ -275,7 +275,7 @@ impl Ownership {
         self.state_of(key).is_served()
     }
 
-    /// The number of slots in this state.
+    /// The number of slots that are in `state`.
     pub fn count(&self, state: SlotState) -> usize {
         self.counts[state as usize]
     }
@@ -285,7 +285,8 @@ impl Ownership {
         SlotState::ALL.into_iter().filter(|it| it.is_served()).map(|it| self.count(it)).sum()
     }
 
-    /// Whether this cluster may have keys in slots that it does not serve.
+    /// Whether this cluster may have keys in slots that it does not serve. Clients must not see
+    /// such keys.
     pub fn may_hide_keys(&self) -> bool {
         self.slots_serving() + self.count(SlotState::Elsewhere) < self.slots.len()
     }
@@ -301,8 +302,8 @@ impl Ownership {
         self.map.slots().all().map(slot_hash).fold(0, u64::wrapping_add)
     }
 
-    /// The owner of a slot and the slot epoch, as far as this cluster knows. Asserts that the map
-    /// has the slot.
+    /// The owner of a slot and the slot epoch, as far as this cluster knows. Panics if the slot
+    /// does not exist.
     pub fn owner(&self, slot: Slot) -> (&Member, u32) {
         let known = match self.moves.unpublished.get(&slot) {
             Some((owner, slot_epoch)) => self.map.member(owner).zip(Some(*slot_epoch)),
@@ -326,7 +327,7 @@ impl Ownership {
     }
 
     /// The slots that this cluster owns although its map does not show that yet, each with its slot
-    /// epoch. The coordinator passes them to [`ShardMap::publish`].
+    /// epoch. The coordinator (the map's first member) passes them to [`ShardMap::publish`].
     pub fn gained(&self) -> Vec<(Slot, u32)> {
         let ours = self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
         ours.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()

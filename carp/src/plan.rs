@@ -1,6 +1,6 @@
 //! Computes which member should own which slot: exact quotas, met with the fewest possible moves.
-//!
-//! 1. The quota of a member is its share of the slots by weight, rounded down. The slots that are
+//! 1. The quota of a member (cluster) is its share of the slots by weight, rounded down. The slots
+//! that are
 //!    left go one by one to the members with the largest remainders.
 //! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`], a
 //!    pseudo-random number derived from the member and the slot).
@@ -59,7 +59,7 @@ pub enum PlanError {
         /// The name of this map.
         ours: String,
     },
-    /// The plan was made for another epoch of this map.
+    /// The plan was made for another epoch (version) of this map.
     Stale {
         /// The epoch the plan was made for.
         planned: Epoch,
@@ -189,8 +189,8 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
     members.chain(removed.map(|member| (member, "removed"))).map(comparison).collect()
 }
 
-/// The number of slots each member should own. `held` lists how many slots each member owns now.
-/// The quotas add up to the number of slots, or are all 0 if every weight is 0.
+/// The number of slots that each contender (member) should own. `held` lists how many slots each
+/// member owns now. The quotas add up to the number of slots, or are all 0 if every weight is 0.
 pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> Vec<usize> {
     assert_eq!(contenders.len(), held.len(), "one number of held slots for each contender");
     let total: u64 = contenders.iter().map(|one| u64::from(one.weight)).sum();

@@ -2,10 +2,10 @@
 //!
 //! A client sends each request to the owner that its copy names, together with the epoch (version)
 //! of the copy. A cluster that does not own the slot answers with a redirect ([`Moved`]). The
-//! router then changes that one slot, but only if the redirect has a higher slot epoch than the
-//! router has recorded. So two clusters with outdated maps that point at each other cannot send a
-//! client in circles. Safety does not depend on any of this: the owner checks each request itself,
-//! and an outdated copy costs one redirect.
+//! router then changes that one slot, but only if the redirect has a higher slot epoch (the number
+//! of owners that the slot has had) than the router has recorded. So two clusters with outdated
+//! maps that point at each other cannot send a client in circles. Safety does not depend on any of
+//! this: the owner checks each request itself, and an outdated copy costs one redirect.
 //!
 //! The router uses no clock and no socket. The caller fetches the map; [`Router::needs_refresh`]
 //! returns whether an answer has shown that a newer map exists.
@@ -168,9 +168,9 @@ impl Router {
     }
 
     /// Replaces the copy with a freshly fetched map, but keeps redirects that are newer than that
-    /// map. Returns false if both copies are the same. An error leaves the copy as it is. Every
-    /// call resets the largest epoch seen in answers, so that clients do not keep asking for a map
-    /// that no cluster has.
+    /// map. Returns false if the fetched map equals the copy. An error leaves the copy as it is.
+    /// Every call resets the largest epoch seen in answers, so that clients do not keep asking for
+    /// a map that no cluster has.
     pub fn update(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         self.newest_epoch = self.map.epoch;
         if !self.map.replace(newer)? {
@@ -202,8 +202,9 @@ impl Router {
     }
 
     /// Returns the index of cluster `id` in `owners`, adding the cluster if it is new. The map's
-    /// own members keep the URLs listed in the map; other owners get the URLs of the latest
-    /// redirect. `None` if there are too many owners: the caller must then fetch a newer map.
+    /// own members keep the URLs listed in the map, if it lists any; other owners get the URLs of
+    /// the latest redirect. `None` if there are too many owners: the caller must then fetch a newer
+    /// map.
     fn owner_index(&mut self, id: &MemberId, urls: &[String]) -> Option<u16> {
         let known = self.owners.iter().position(|owner| owner.id == *id);
         let index = match known {

@@ -131,9 +131,9 @@ pub fn draw(slot: Slot, member_hash: u64) -> u64 {
 /// Computes -log2(`draw` / 2^64) as a fixed-point number with 32 fractional bits, rounded up. The
 /// result is from 1 to 2^38. A `draw` of 0 counts as 1.
 ///
-/// The member with the smallest -log(u) / w wins a slot, where u is its draw and w its weight. That
-/// quotient is exponentially distributed with rate w, so each member wins slots in proportion to
-/// its weight.
+/// The member with the smallest -log(u) / w wins a slot, where u is its draw (scaled to between 0
+/// and 1) and w is its weight. That quotient is exponentially distributed with rate w, so each
+/// member wins slots in proportion to its weight.
 pub fn neg_log2(draw: u64) -> u64 {
     let draw = draw.max(1);
     let exponent = 63 - draw.leading_zeros();
@@ -174,7 +174,7 @@ pub struct Contender<'a> {
 }
 
 impl<'a> Contender<'a> {
-    /// Asserts `weight <= WEIGHT_MAX`.
+    /// Creates a contender. Panics if `weight` is above `WEIGHT_MAX`.
     pub fn new(id: &'a str, weight: u32) -> Contender<'a> {
         assert!(weight <= WEIGHT_MAX, "the product of weight and logarithm must fit 64 bits");
         Contender { id, hash: member_hash(id), weight }

@@ -137,10 +137,10 @@ impl KeyFamily {
                     "lovelace", "turing", "liskov", "dijkstra", "hopper", "gray", "lamport",
                     "lynch",
                 ];
-                const AT: [&str; 3] = ["example.com", "example.org", "mail.example"];
+                const DOMAINS: [&str; 3] = ["example.com", "example.org", "mail.example"];
                 let pick = |from: &'static [&str], number: u32| from[number as usize % from.len()];
                 let (first, last) = (pick(&FIRST, n), pick(&LAST, n / 8));
-                format!("{first}.{last}{}@{}", n / 64, pick(&AT, n / 7)).into_bytes()
+                format!("{first}.{last}{}@{}", n / 64, pick(&DOMAINS, n / 7)).into_bytes()
             }
             KeyFamily::Dated => {
                 let (minute, hour, day, month) =

@@ -18,7 +18,7 @@ fn valid_table() -> MembershipTable {
 }
 
 /// Replaces `from` with `to` in a valid table, and returns the resulting parse error.
-fn error(from: &str, to: &str) -> TableError {
+fn error_after_replacing(from: &str, to: &str) -> TableError {
     let text = format!("{HEAD}{MEMBER}");
     assert!(text.contains(from), "{from}");
     parse(&text.replacen(from, to, 1)).expect_err("the changed table is invalid")
@@ -32,24 +32,24 @@ fn bare_line_feeds_are_read_too() {
 #[test]
 fn errors_name_line_and_field() {
     let field = |line, field| TableError::Field { line, field };
-    assert_eq!(error("/1.0", "/2.0"), TableError::Version("2.0".into()));
-    assert_eq!(error("Proxy", "proxy"), TableError::NotATable);
-    assert_eq!(error("Enabled: 1", "Enabled: 2"), field(2, "ArrayEnabled"));
-    assert_eq!(error("ConfigID: 7", "ConfigID: 4294967296"), field(3, "ConfigID"));
-    assert_eq!(error("ConfigID: 7", "ConfigID: +7"), field(3, "ConfigID"));
-    assert_eq!(error("ArrayName", "Array"), field(4, "ArrayName"));
-    assert_eq!(error("600", "ten"), field(5, "ListTTL"));
+    assert_eq!(error_after_replacing("/1.0", "/2.0"), TableError::Version("2.0".into()));
+    assert_eq!(error_after_replacing("Proxy", "proxy"), TableError::NotATable);
+    assert_eq!(error_after_replacing("Enabled: 1", "Enabled: 2"), field(2, "ArrayEnabled"));
+    assert_eq!(error_after_replacing("ConfigID: 7", "ConfigID: 4294967296"), field(3, "ConfigID"));
+    assert_eq!(error_after_replacing("ConfigID: 7", "ConfigID: +7"), field(3, "ConfigID"));
+    assert_eq!(error_after_replacing("ArrayName", "Array"), field(4, "ArrayName"));
+    assert_eq!(error_after_replacing("600", "ten"), field(5, "ListTTL"));
     assert_eq!(
-        error("600\r\n\r\n", "600\r\n"),
+        error_after_replacing("600\r\n\r\n", "600\r\n"),
         TableError::Expected { line: 6, what: "an empty line" }
     );
-    assert_eq!(error(" 7001", " 70000"), field(7, "port"));
-    assert_eq!(error(" 7001", "  7001"), field(7, "port"));
-    assert_eq!(error("UP", "up"), field(7, "state"));
-    assert_eq!(error(" 100 ", " 0 "), field(7, "load factor"));
-    assert_eq!(error(" 0\r\n", "\r\n"), field(7, "cache size"));
+    assert_eq!(error_after_replacing(" 7001", " 70000"), field(7, "port"));
+    assert_eq!(error_after_replacing(" 7001", "  7001"), field(7, "port"));
+    assert_eq!(error_after_replacing("UP", "up"), field(7, "state"));
+    assert_eq!(error_after_replacing(" 100 ", " 0 "), field(7, "load factor"));
+    assert_eq!(error_after_replacing(" 0\r\n", "\r\n"), field(7, "cache size"));
     assert_eq!(
-        error(" 0\r\n", " 0 0\r\n"),
+        error_after_replacing(" 0\r\n", " 0 0\r\n"),
         TableError::Expected { line: 7, what: "the end of the line" }
     );
     assert_eq!(parse(""), Err(TableError::MissingLine { line: 1 }));

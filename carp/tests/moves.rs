@@ -27,14 +27,14 @@ fn first_ownership(name: &str, map: &ShardMap) -> Ownership {
 }
 
 /// Installs a map, unless it is outdated.
-fn follow(own: &mut Ownership, map: &ShardMap) {
+fn install_if_newer(own: &mut Ownership, map: &ShardMap) {
     if own.shard_map().epoch() < map.epoch() {
         *own = Ownership::install(Some(own), own.cluster(), map.clone(), |_| 0).unwrap().unwrap();
     }
 }
 
-/// One slot on its way from `a` to `b`.
-struct Story {
+/// One slot on its way from cluster `a` to cluster `b`.
+struct Scenario {
     map: ShardMap,
     a: Ownership,
     b: Ownership,
@@ -42,20 +42,20 @@ struct Story {
     slot: Slot,
 }
 
-impl Story {
+impl Scenario {
     /// The scenario after the first `steps` of the six steps of the move.
-    fn after(steps: usize) -> Story {
+    fn after(steps: usize) -> Scenario {
         let mut map = first_map();
         map.start_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
         let (a, b) = (first_ownership("a", &map), first_ownership("b", &map));
         let (id, slots) = b.next_import(1).unwrap();
-        let mut story = Story { map, a, b, id, slot: slots[0] };
-        (0..steps).for_each(|step| story.take(step));
-        story
+        let mut scenario = Scenario { map, a, b, id, slot: slots[0] };
+        (0..steps).for_each(|step| scenario.take_step(step));
+        scenario
     }
 
-    fn take(&mut self, step: usize) {
-        let Story { map, a, b, id, slot } = self;
+    fn take_step(&mut self, step: usize) {
+        let Scenario { map, a, b, id, slot } = self;
         match step {
             0 => _ = b.begin_import(id.clone(), vec![*slot]),
             1 => a.begin_export(id, &[*slot], map.epoch(), |_| None),
@@ -68,8 +68,8 @@ impl Story {
 
     fn change_map(&mut self, change: impl FnOnce(&mut ShardMap)) {
         change(&mut self.map);
-        follow(&mut self.a, &self.map);
-        follow(&mut self.b, &self.map);
+        install_if_newer(&mut self.a, &self.map);
+        install_if_newer(&mut self.b, &self.map);
     }
 
     fn states(&self) -> (SlotState, SlotState) {
@@ -80,7 +80,7 @@ impl Story {
 #[test]
 fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
     use SlotState::*;
-    let mut story = Story::after(0);
+    let mut scenario = Scenario::after(0);
     let states = [
         (Serving, Importing),
         (Exporting, Importing),
@@ -90,47 +90,47 @@ fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
         (Released, Serving),
     ];
     for (step, expected) in states.into_iter().enumerate() {
-        story.take(step);
-        assert_eq!(story.states(), expected);
-        let before = (story.a.clone(), story.b.clone());
-        (0..=step).for_each(|earlier| story.take(earlier));
-        assert_eq!((story.a.clone(), story.b.clone()), before, "after step {step}");
+        scenario.take_step(step);
+        assert_eq!(scenario.states(), expected);
+        let before = (scenario.a.clone(), scenario.b.clone());
+        (0..=step).for_each(|earlier| scenario.take_step(earlier));
+        assert_eq!((scenario.a.clone(), scenario.b.clone()), before, "after step {step}");
     }
-    let (owner, slot_epoch) = story.a.owner(story.slot);
+    let (owner, slot_epoch) = scenario.a.owner(scenario.slot);
     assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source knows more than its map");
-    let gained = story.b.gained();
-    story.change_map(|map| assert!(map.publish(&id("b"), &gained)));
-    assert_eq!((story.states(), story.b.gained()), ((Dropping, Serving), Vec::new()));
-    story.a.finish_dropping();
-    assert_eq!(story.states(), (Elsewhere, Serving));
+    let gained = scenario.b.gained();
+    scenario.change_map(|map| assert!(map.publish(&id("b"), &gained)));
+    assert_eq!((scenario.states(), scenario.b.gained()), ((Dropping, Serving), Vec::new()));
+    scenario.a.finish_dropping();
+    assert_eq!(scenario.states(), (Elsewhere, Serving));
 }
 
 #[test]
 fn a_move_is_either_released_or_cancelled() {
     for steps in 1..=6 {
-        let mut story = Story::after(steps);
-        story.a.cancel(&story.id, CancelReason::FrozenTooLong);
-        (1..=4).for_each(|step| story.take(step));
+        let mut scenario = Scenario::after(steps);
+        scenario.a.cancel(&scenario.id, CancelReason::FrozenTooLong);
+        (1..=4).for_each(|step| scenario.take_step(step));
         let cancelled = (ExportState::Cancelled(CancelReason::FrozenTooLong), SlotState::Serving);
         let expected = if steps < 5 { cancelled } else { (RELEASED, SlotState::Released) };
-        assert_eq!((story.a.export_state(&story.id).unwrap(), story.states().0), expected);
+        assert_eq!((scenario.a.export_state(&scenario.id).unwrap(), scenario.states().0), expected);
     }
 }
 
 #[test]
 fn an_import_that_was_discarded_does_not_begin_again() {
-    let mut story = Story::after(1);
-    story.b.discard(&story.id);
-    story.b.finish_dropping();
-    story.take(0);
-    assert_eq!(story.b.import(), None);
+    let mut scenario = Scenario::after(1);
+    scenario.b.discard(&scenario.id);
+    scenario.b.finish_dropping();
+    scenario.take_step(0);
+    assert_eq!(scenario.b.import(), None);
 }
 
 #[test]
 fn slots_that_are_not_frozen_are_not_released() {
-    let mut story = Story::after(2);
-    story.take(4);
-    assert_eq!(story.states().0, SlotState::Serving);
+    let mut scenario = Scenario::after(2);
+    scenario.take_step(4);
+    assert_eq!(scenario.states().0, SlotState::Serving);
 }
 
 #[test]
@@ -140,15 +140,15 @@ fn a_cancelled_plan_does_not_end_an_import_that_is_ready() {
     let states =
         [cancelled, cancelled, cancelled, (Serving, Ready), (Released, Ready), (Released, Serving)];
     for (steps, expected) in (1..).zip(states) {
-        let mut story = Story::after(steps);
-        story.change_map(ShardMap::cancel_moves);
-        assert_eq!(story.states(), expected, "after {steps} steps");
+        let mut scenario = Scenario::after(steps);
+        scenario.change_map(ShardMap::cancel_moves);
+        assert_eq!(scenario.states(), expected, "after {steps} steps");
     }
 }
 
 #[test]
 fn a_source_with_an_older_map_waits_and_one_with_a_newer_map_cancels() {
-    let Story { id, slot, .. } = Story::after(1);
+    let Scenario { id, slot, .. } = Scenario::after(1);
     let mut a = first_ownership("a", &first_map());
     a.begin_export(&id, &[slot], Epoch(2), |_| None);
     assert_eq!(a.export_state(&id), None);
@@ -160,27 +160,28 @@ fn a_source_with_an_older_map_waits_and_one_with_a_newer_map_cancels() {
 fn when_a_member_is_forgotten_the_other_one_serves_the_slot_and_keeps_only_current_keys() {
     for steps in 0..=6 {
         for (lost, keeps_keys) in [("a", steps == 0 || steps == 6), ("b", steps < 5)] {
-            let mut story = Story::after(steps);
-            story.change_map(|map| {
+            let mut scenario = Scenario::after(steps);
+            scenario.change_map(|map| {
                 // The source is draining, and only an active member can take over.
                 if lost == "b" {
                     map.start_plan(&map.plan(Change::Weight(id("a"), 1)).unwrap()).unwrap();
                 }
                 map.forget(&id(lost)).unwrap();
             });
-            let Story { a, b, slot, .. } = story;
-            let (mut left, lost) = if lost == "a" { (b, a) } else { (a, b) };
-            assert_eq!(left.slot_state(slot) != SlotState::Dropping, keeps_keys, "{steps} steps");
-            assert!(steps < 5 || left.owner(slot).1 == 3, "the release has used slot epoch 2");
-            left.finish_dropping();
-            assert_eq!((left.count(SlotState::Serving), lost.slots_serving()), (SLOTS, 0));
+            let Scenario { a, b, slot, .. } = scenario;
+            let (mut survivor, lost) = if lost == "a" { (b, a) } else { (a, b) };
+            let state = survivor.slot_state(slot);
+            assert_eq!(state != SlotState::Dropping, keeps_keys, "{steps} steps");
+            assert!(steps < 5 || survivor.owner(slot).1 == 3, "the release has used slot epoch 2");
+            survivor.finish_dropping();
+            assert_eq!((survivor.count(SlotState::Serving), lost.slots_serving()), (SLOTS, 0));
         }
     }
 }
 
 #[test]
 fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
-    for (steps, of_source, part, other) in [
+    for (steps, is_source, part, other) in [
         (2, true, "\"slots\":[", "\"slots\":[8,"),
         (2, true, "\"exports\":{\"b\"", "\"exports\":{\"x\""),
         (5, true, "[\"b\",2]", "[\"x\",2]"),
@@ -191,8 +192,8 @@ fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
         (0, false, "\"cluster\":\"b\"", "\"cluster\":\"b c\""),
         (0, false, "\\\"carp\\\":2", "\\\"carp\\\":3"),
     ] {
-        let story = Story::after(steps);
-        let text = if of_source { story.a } else { story.b }.to_json();
+        let scenario = Scenario::after(steps);
+        let text = if is_source { scenario.a } else { scenario.b }.to_json();
         assert!(text.contains(part), "{part} in {text}");
         Ownership::from_json(text.replacen(part, other, 1).as_bytes()).expect_err(other);
     }
@@ -219,7 +220,7 @@ struct Model {
     is_lost: [bool; 4],
     /// The counter that each slot's owner must have; `None` after the slot was lost with a cluster.
     written: [Option<u32>; SLOTS],
-    /// Each of these steps may be taken at any time, any number of times.
+    /// All steps that were sent. Each may be delivered at any time, any number of times.
     sent: Vec<(MoveId, Step)>,
 }
 
@@ -247,7 +248,7 @@ impl Model {
         (0..4).filter(|who| !self.is_lost[*who]).collect()
     }
 
-    fn servers(&self, slot: Slot) -> Vec<usize> {
+    fn serving_clusters(&self, slot: Slot) -> Vec<usize> {
         let serves = |who: &usize| self.clusters[*who].slot_state(slot).is_served();
         self.living().into_iter().filter(serves).collect()
     }
@@ -286,7 +287,7 @@ impl Model {
             self.is_lost[who] = true;
             self.sent.retain(|(id, _)| index(&id.from) != who && index(&id.to) != who);
             for slot in self.newest().slots().all() {
-                if self.servers(slot).is_empty() {
+                if self.serving_clusters(slot).is_empty() {
                     self.written[usize::from(slot.0)] = None;
                 }
             }
@@ -314,7 +315,7 @@ impl Model {
         Some((import.id.clone(), step))
     }
 
-    fn take(&mut self, (id, step): (MoveId, Step)) {
+    fn take_step(&mut self, (id, step): (MoveId, Step)) {
         let (from, to) = (index(&id.from), index(&id.to));
         let [source, destination] = self.clusters.get_disjoint_mut([from, to]).unwrap();
         match step {
@@ -345,6 +346,8 @@ impl Model {
         self.clusters[who].finish_dropping();
     }
 
+    /// Applies one random event to cluster `who`. `kind` (0 to 99) selects the type of event, and
+    /// `number` (0 to 63) decides its details.
     fn event(&mut self, kind: u8, who: usize, number: usize) {
         let name = id(NAMES[who]);
         match kind {
@@ -358,17 +361,17 @@ impl Model {
             15..=19 => self.drop_keys(who),
             20..=34 => {
                 let at = self.maps.len().saturating_sub(1 + (number % 8).saturating_sub(4));
-                follow(&mut self.clusters[who], &self.maps[at]);
+                install_if_newer(&mut self.clusters[who], &self.maps[at]);
             }
             35..=44 if !self.sent.is_empty() => {
                 let (id, step) = self.sent[self.sent.len() - 1 - number % self.sent.len()].clone();
-                self.take((id, if kind == 35 { Step::TimeOut } else { step }));
+                self.take_step((id, if kind == 35 { Step::TimeOut } else { step }));
             }
             _ => {
                 let Some(step) = self.next_step(who) else { return };
                 self.sent.push(step.clone());
                 if !number.is_multiple_of(8) {
-                    self.take(step);
+                    self.take_step(step);
                 }
             }
         }
@@ -377,7 +380,7 @@ impl Model {
     /// Checks each slot, and then writes to it if a cluster accepts writes for it.
     fn check_and_write(&mut self) {
         for (at, slot) in self.newest().slots().all().enumerate() {
-            let servers = self.servers(slot);
+            let servers = self.serving_clusters(slot);
             assert!(servers.len() <= 1, "slot {slot} is served by {servers:?}");
             let Some(&who) = servers.first() else { continue };
             let data = &mut self.data[who][at];
@@ -403,15 +406,17 @@ proptest! {
         for own in &model.clusters {
             prop_assert_eq!(Ownership::from_json(own.to_json().as_bytes()), Ok(own.clone()));
         }
+        // No more faults: the clusters take turns until all moves have ended.
         for who in model.living().repeat(60) {
-            follow(&mut model.clusters[who], model.maps.last().unwrap());
-            model.next_step(who).into_iter().for_each(|step| model.take(step));
+            install_if_newer(&mut model.clusters[who], model.maps.last().unwrap());
+            model.next_step(who).into_iter().for_each(|step| model.take_step(step));
             model.publish(who);
             model.drop_keys(who);
             model.check_and_write();
         }
         for slot in model.newest().slots().all() {
-            prop_assert_eq!(model.servers(slot), [index(&model.newest().target(slot).unwrap().id)]);
+            let target = index(&model.newest().target(slot).unwrap().id);
+            prop_assert_eq!(model.serving_clusters(slot), [target]);
         }
         prop_assert_eq!(model.newest().slots_left(), 0);
     }

@@ -16,7 +16,7 @@ fn map(names: &[&str]) -> ShardMap {
     ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, members).unwrap()
 }
 
-fn after(map: &ShardMap, change: Change) -> ShardMap {
+fn after_change(map: &ShardMap, change: Change) -> ShardMap {
     let mut next = map.clone();
     next.apply_plan(&map.plan(change).unwrap()).unwrap();
     next
@@ -78,7 +78,7 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
 #[test]
 fn a_map_with_a_wrong_name_or_epoch_is_refused() {
     let (first, other) = (map(&["a", "b"]), map(&["b", "a"]));
-    let second = after(&first, Change::Weight(id("a"), 2));
+    let second = after_change(&first, Change::Weight(id("a"), 2));
     let a = installed(None, "a", &second);
     let (ours, theirs) = (id("a"), id("b"));
     assert_eq!(install(Some(&a), "b", &second), Err(MapRefused::OtherName { ours, theirs }));

@@ -8,7 +8,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// `a` and `b` own 8 slots each, and `c` is about to get half of them.
+/// `a` and `b` own 8 slots each, and a started plan gives half of all slots to `c`.
 fn growing() -> ShardMap {
     let [a, b, c] = ["a", "b", "c"].map(|name| Member::new(id(name), Vec::new()));
     let mut map = ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, vec![a, b]).unwrap();
@@ -16,6 +16,8 @@ fn growing() -> ShardMap {
     map
 }
 
+/// The epoch, the slots of each member, the slots that still have to move, and the slots that the
+/// plan moves in total.
 fn progress(map: &ShardMap) -> (Epoch, Vec<usize>, usize, usize) {
     (map.epoch(), map.slot_counts(), map.slots_left(), map.slots_planned())
 }
@@ -73,8 +75,9 @@ fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is
     assert_eq!(map.forget(&id("b")), Err(PlanError::NoActiveMember));
 }
 
-/// The target of a move may already serve slots that are not published yet. If it left the map, the
-/// previous owner would treat it as lost, and drop its own copy of the keys.
+/// The target of a move may already serve slots that are not published yet. If the target were
+/// removed from the map, the previous owner would treat it as lost, and drop its own copy of the
+/// keys.
 #[test]
 fn a_member_to_which_slots_move_is_neither_removed_nor_left_out() {
     let map = growing();

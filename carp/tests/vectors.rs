@@ -258,22 +258,22 @@ fn slot_owners() {
     assert_eq!(cases.len(), 6);
 
     assert_eq!(name(0), "fresh: 3 equal");
-    let three = create(&cases[0]);
-    check(&cases[0], &owner_names(&three));
+    let three = create_map(&cases[0]);
+    check_owners(&cases[0], &owner_names(&three));
 
     assert_eq!(name(1), "then add cluster-4");
     let mut four = three.clone();
     let plan = four.plan(Change::Add(Member::new(id("cluster-4"), vec![]))).unwrap();
     assert_eq!(plan.moved(), 4096);
     four.apply_plan(&plan).unwrap();
-    check(&cases[1], &owner_names(&four));
+    check_owners(&cases[1], &owner_names(&four));
 
     assert_eq!(name(2), "then drain cluster-4 (weight 0)");
     let mut drained = four.clone();
     let plan = drained.plan(Change::Drain(id("cluster-4"))).unwrap();
     assert_eq!(Value::from(plan.moved()), cases[2]["moved_slots"]);
     drained.apply_plan(&plan).unwrap();
-    check(&cases[2], &owner_names(&drained));
+    check_owners(&cases[2], &owner_names(&drained));
     assert_eq!(owner_names(&drained), owner_names(&three));
 
     assert_eq!(name(3), "from 4 equal: weight of cluster-2 set to 3");
@@ -281,7 +281,7 @@ fn slot_owners() {
     let plan = heavier.plan(Change::Weight(id("cluster-2"), 3)).unwrap();
     assert_eq!(Value::from(plan.moved()), cases[3]["moved_slots"]);
     heavier.apply_plan(&plan).unwrap();
-    check(&cases[3], &owner_names(&heavier));
+    check_owners(&cases[3], &owner_names(&heavier));
 
     // A shard map only removes members without slots, but the planner accepts any list of members.
     assert_eq!(name(4), "from 4 equal: cluster-1 removed from the list");
@@ -296,10 +296,10 @@ fn slot_owners() {
     let pairs = new_owners.iter().zip(owner_names(&four));
     let moved = pairs.filter(|(after, before)| *after != before).count();
     assert_eq!(Value::from(moved), cases[4]["moved_slots"]);
-    check(&cases[4], &new_owners);
+    check_owners(&cases[4], &new_owners);
 
     assert_eq!(name(5), "fresh: weights 1,1,2,4");
-    check(&cases[5], &owner_names(&create(&cases[5])));
+    check_owners(&cases[5], &owner_names(&create_map(&cases[5])));
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-fn create(vector: &Value) -> ShardMap {
+fn create_map(vector: &Value) -> ShardMap {
     let text = serde_json::json!({ "carp": 2, "name": "kv", "members": vector["members"] });
     ShardMap::create_from_json(text.to_string().as_bytes()).unwrap()
 }
@@ -328,7 +328,7 @@ fn owner_names(map: &ShardMap) -> Vec<String> {
     map.slots().all().map(|slot| map.owner(slot).unwrap().id.to_string()).collect()
 }
 
-fn check(vector: &Value, owners: &[String]) {
+fn check_owners(vector: &Value, owners: &[String]) {
     let name = &vector["name"];
     assert_eq!(owners[..16], texts(&vector["first_16_owners"]), "{name}");
     for (id, slots) in vector["slots_per_member"].as_object().unwrap() {

@@ -97,14 +97,14 @@ fn links_lead_somewhere() {
 fn runbooks_lead_to_a_section() {
     let path = root().join("kv-daemon/deploy/alerts.yaml");
     let alerts = fs::read_to_string(path).expect("alerts.yaml is readable");
-    let starts =
-        |start: &'static str| alerts.lines().filter_map(move |it| it.trim().strip_prefix(start));
-    for runbook in starts("runbook: ") {
+    let values_of =
+        |key: &'static str| alerts.lines().filter_map(move |it| it.trim().strip_prefix(key));
+    for runbook in values_of("runbook: ") {
         let (page, heading) = runbook.split_once('#').expect("a runbook is PAGE#HEADING");
         let page = fs::read_to_string(root().join(page)).expect("the page is readable");
         assert!(anchors(&page).contains(heading), "{runbook}: no such heading");
     }
-    assert_eq!(starts("runbook: ").count(), starts("- alert: ").count());
+    assert_eq!(values_of("runbook: ").count(), values_of("- alert: ").count());
 }
 
 /// Every page of `docs/` is in the crate, so that its Rust blocks are compiled.
@@ -141,7 +141,7 @@ fn the_files_and_functions_in_the_tour_exist() {
     let prose = prose(&page);
     let mut file: Option<&(String, String)> = None;
     let (mut named_files, mut named_functions) = (0, 0);
-    for (follows, span) in code_spans(&prose) {
+    for (is_adjacent, span) in code_spans(&prose) {
         if span.ends_with(".rs") {
             // The tour gives the full path of test files.
             let fits = |path: &str| {
@@ -155,7 +155,7 @@ fn the_files_and_functions_in_the_tour_exist() {
             assert!(fit.next().is_none(), "{span} matches several files");
             named_files += 1;
         } else if is_word(span) && !["busy", "info", "n", "unknown"].contains(&span) {
-            let is_defined = match file.filter(|_| follows) {
+            let is_defined = match file.filter(|_| is_adjacent) {
                 Some((_, text)) => defines(text, span),
                 None => sources.iter().any(|(_, text)| defines(text, span)),
             };

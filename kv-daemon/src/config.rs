@@ -189,12 +189,13 @@ pub enum LogFormat {
     Json,
 }
 
-/// The checked settings. They are made by [`Config::from_flags`], so code that uses them does not
-/// need to check them again.
+/// The validated settings. [`Config::from_flags`] checks them, so code that uses them does not need
+/// to check them again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The flags. `host` and `port` are those of `--bind-address` or `--http-port`, if given. Where
-    /// a field below has the same name as a flag, use the field: it holds the checked value.
+    /// The flags. If `--bind-address` is given, `host` and `port` are taken from it. Otherwise
+    /// `--http-port`, if given, sets `port`. Where a field below has the same name as a flag, use
+    /// the field: it holds the checked value.
     pub flags: Flags,
     /// The other nodes, in the given order and without duplicate addresses.
     pub peers: Vec<PeerSpec>,
@@ -210,16 +211,16 @@ pub struct Config {
     pub http: HttpLimits,
 }
 
-/// The limits of the HTTP server for each client and for all clients together.
+/// The limits of the HTTP server. Some apply to each client, others to all clients together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpLimits {
     /// The maximum number of open connections. Default: 16,384. Further clients get a 503 response
     /// and are disconnected. A lower limit refuses clients earlier. A higher one allows more memory
     /// use: about 16 KiB per connection, plus the body that is being read.
     pub connections_max: usize,
-    /// The time from the first byte of a request to the end of its headers. Default: 10 s. A
-    /// shorter limit fails clients with slow networks. With a longer one, a client that sends very
-    /// slowly occupies a connection for longer.
+    /// The maximum time from the first byte of a request to the end of its headers. Default: 10 s.
+    /// A shorter limit fails clients with slow networks. With a longer one, a client that sends
+    /// very slowly occupies a connection for longer.
     pub head_timeout: Duration,
     /// The longest pause between two parts of a request body. Default: 10 s. The same trade-off as
     /// for `head_timeout` applies.
@@ -364,7 +365,7 @@ impl Config {
             .expect("from_flags checked the host and --advertise")
     }
 
-    /// The settings that matter while the node runs, as JSON for `/config`. None of them is secret.
+    /// The settings that affect a running node, as JSON for `/config`. None of them is secret.
     pub fn to_json(&self) -> Value {
         let flags = &self.flags;
         let peers: Vec<String> = self.peers.iter().map(PeerSpec::to_string).collect();

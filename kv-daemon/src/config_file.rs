@@ -88,9 +88,9 @@ struct Setting {
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
-    let below = std::env::var_os(CONF_DIR).map(|dir| PathBuf::from(dir).join(path));
-    let path = match below {
-        Some(below) if path.is_relative() && !path.exists() && below.exists() => below,
+    let in_conf_dir = std::env::var_os(CONF_DIR).map(|dir| PathBuf::from(dir).join(path));
+    let path = match in_conf_dir {
+        Some(other) if path.is_relative() && !path.exists() && other.exists() => other,
         _ => path.to_owned(),
     };
     std::fs::read_to_string(path).map_err(|error| error.to_string())
@@ -115,8 +115,8 @@ fn read_json(text: &str) -> Result<Vec<Setting>, String> {
     fields.into_iter().map(setting).collect()
 }
 
-/// Parses `NAME=VALUE` lines. Skips empty lines, comments, and the variables of other programs,
-/// whose names do not begin with `KV_`.
+/// Parses `NAME=VALUE` lines. Skips empty lines, comments, and variables whose names do not begin
+/// with `KV_`.
 fn read_env(text: &str) -> Result<Vec<Setting>, String> {
     let mut settings = Vec::new();
     for (number, line) in text.lines().enumerate() {

@@ -8,7 +8,7 @@ use raft_core::storage::encrypted::EncryptedDisk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta;
 
-/// How data directories are opened.
+/// Opens data directories, with the encryption key if one is configured.
 #[derive(Clone, Default)]
 pub struct DataFiles {
     /// The content of the key file.

@@ -35,14 +35,14 @@ use raft_core::bootstrap::{
 
 /// How often the commit index is recorded, to check whether this node applies commits within
 /// [`APPLIED_WITHIN`].
-const COMMIT_SAMPLING: Duration = Duration::from_millis(250);
+const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that has not applied a commit after this time is reported as not ready.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 /// How often a request that waits for the Raft node or for a leader checks the status itself,
 /// because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// How long after the deadline this node still waits for the answer of another node. That node
-/// answers at the deadline, and may know whether a write was applied.
+/// How long past the deadline this node waits for the answer to a forwarded request. The other node
+/// may answer only at the deadline, and its answer may say whether a write was applied.
 pub const FORWARD_SLACK: Duration = Duration::from_millis(200);
 /// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
 /// is elected. If the old leader is still running, it soon learns their outcome. With a smaller
@@ -85,7 +85,7 @@ pub struct KvNode {
 /// Whether and how peers and clients use TLS to connect to the nodes of this cluster.
 #[derive(Debug, Default)]
 pub struct NodeTls {
-    /// The certificates between nodes, if they use TLS.
+    /// The certificates for connections between nodes, if those use TLS.
     pub nodes: Option<Arc<ClientTls>>,
     /// Whether clients use TLS.
     pub clients: bool,
@@ -120,8 +120,8 @@ pub struct Serving {
     /// The store, to which the Raft node applies the log.
     pub store: SharedStore,
     pub peers: Peers,
-    /// When this node last heard from a leader, in nanoseconds; 0 if never. Raft forgets this time
-    /// when it has no leader.
+    /// When this node last heard from a leader, in nanoseconds; 0 if never. It is kept here because
+    /// Raft forgets it when there is no leader.
     last_contact: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
@@ -169,7 +169,7 @@ impl KvNode {
     /// Like [`serving`](KvNode::serving). The error says why the Raft node has not started yet, or
     /// why its data must not be used.
     pub fn require_serving(&self) -> Result<&Serving, Reason> {
-        let serving = self.started_raft()?;
+        let serving = self.serving_unchecked()?;
         self.refusal(serving, &serving.handle.status()).map_or(Ok(serving), Err)
     }
 
@@ -177,9 +177,9 @@ impl KvNode {
     /// from its cluster, or it lost its disk and formed a new cluster while its former cluster
     /// still lists it as a member.
     fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
-        // Another cluster that contacts this node suggests a lost disk only if this process has
-        // just formed its own cluster. If our cluster is older, this node may simply be reusing the
-        // address of one of the other cluster's former members.
+        // Another cluster may address this node as its member. That suggests a lost disk only if
+        // this process formed our cluster. If our cluster is older than the process, this node may
+        // simply be reusing the address of a former member of the other cluster.
         if self.forms_alone.load(Ordering::Relaxed)
             && let Some(cluster) = serving.expected_by(status)
         {
@@ -189,7 +189,7 @@ impl KvNode {
     }
 
     /// Like `require_serving`, but without checking whether this node's data may be used.
-    fn started_raft(&self) -> Result<&Serving, Reason> {
+    fn serving_unchecked(&self) -> Result<&Serving, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
         self.serving().ok_or(reason)
     }
@@ -198,7 +198,7 @@ impl KvNode {
     /// single-node cluster, waits for the start until `deadline`; otherwise does not wait.
     pub async fn wait_for_raft(&self, deadline: Instant) -> Result<&Serving, Reason> {
         loop {
-            let started = self.started_raft();
+            let started = self.serving_unchecked();
             let is_worth_waiting =
                 self.forms_alone.load(Ordering::Relaxed) && Instant::now() < deadline;
             if started.is_ok() || !is_worth_waiting {
@@ -208,7 +208,8 @@ impl KvNode {
         }
     }
 
-    /// Called before the node accepts requests, if it is new and its flags name no other node.
+    /// Records that this node will form a single-node cluster, because it is new and its flags name
+    /// no other node. Called before the node accepts requests.
     pub fn will_form_alone(&self) {
         self.forms_alone.store(true, Ordering::Relaxed);
     }
@@ -341,8 +342,7 @@ impl KvNode {
         let mut call = Call::new(request, serving.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.epoch.map(NonZeroU64::get));
         let mut input = Input::Begin;
-        // The clock is read once per step, because reading it more often would cost more than the
-        // steps themselves.
+        // Read the clock only once per step: more reads would cost more than the steps do.
         let mut now = serving.handle.now();
         loop {
             let (step, leader) = {
@@ -355,12 +355,12 @@ impl KvNode {
                     if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
                         self.sharding.misdirected.fetch_add(1, Ordering::Relaxed);
                     }
-                    self.count_held(&call);
+                    self.count_if_held(&call);
                     return result;
                 }
                 Step::Read => match call.read(now, &serving.store) {
                     Some(result) => {
-                        self.count_held(&call);
+                        self.count_if_held(&call);
                         return result;
                     }
                     None => Input::WrongCluster,
@@ -406,14 +406,14 @@ impl KvNode {
 
     /// Counts the call in the `held` metric if it had to wait for a slot move.
     #[inline]
-    fn count_held(&self, call: &Call) {
+    fn count_if_held(&self, call: &Call) {
         if call.has_waited_for_move() {
             self.sharding.held.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Whether the store has reached its quota, and this write needs more memory. A write that is
-    /// let through is counted against the quota.
+    /// Whether the store has reached its quota, and this write needs more memory. If the answer is
+    /// no, this also adds the write to the quota's usage estimate.
     fn has_no_room(&self, serving: &Serving, request: &Request) -> bool {
         let bytes = written_bytes(request);
         let has_no_room = self.quota.may_exceed(bytes) && {
@@ -556,7 +556,8 @@ impl Serving {
         status.core.removed || is_new && self.is_unlisted.load(Ordering::Relaxed)
     }
 
-    /// If this node is a single-node cluster, returns another cluster that expects it as a member.
+    /// If this node is a single-node cluster, returns the id of another cluster that has recently
+    /// addressed it as a member.
     pub fn expected_by(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
@@ -572,8 +573,9 @@ impl Serving {
         Some(Reason::Removed { others })
     }
 
-    /// When this node last heard from a leader, even if it has no leader now. On the leader: when
-    /// it last heard from a quorum.
+    /// Updates `last_contact` from `status` and returns it: the time when this node last heard from
+    /// a leader, even if it has no leader now. On the leader, it is the time when it last heard
+    /// from a quorum.
     pub fn contact(&self, status: &NodeStatus) -> Option<Time> {
         if let Some(contact) = status.core.contact {
             self.last_contact.fetch_max(contact.0, Ordering::Relaxed);
@@ -657,7 +659,7 @@ fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, ready: bool
 /// Records the commit index regularly, so that [`KvNode::applies_in_time`] can check whether it was
 /// applied in time.
 async fn sample_commits(node: Arc<KvNode>) {
-    let mut tick = tokio::time::interval(COMMIT_SAMPLING);
+    let mut tick = tokio::time::interval(COMMIT_SAMPLE_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
         let Some(serving) = node.serving() else { return };
@@ -666,7 +668,7 @@ async fn sample_commits(node: Arc<KvNode>) {
         let committed = status.core.leader_commit;
         let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.push_back((Instant::now(), committed));
-        // Five samples cover `APPLIED_WITHIN`; the others allow for late ticks.
+        // Five samples span `APPLIED_WITHIN`. Keep three more in case ticks are late.
         while 8 < samples.len() {
             samples.pop_front();
         }

@@ -17,7 +17,7 @@ use crate::run::{Exit, check_files, run};
 use crate::{config_file, inspect, recover};
 
 /// How long a server that is about to exit waits for its last log lines to be written.
-const LOG_TIMEOUT: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a server until it fails, a signal stops it, or `parent_ended` resolves. Returns the exit
 /// code. The first argument is the name of the program. If clap refuses the arguments, or they ask
@@ -47,7 +47,7 @@ pub fn serve(
             exit.code
         }
     };
-    log_lines::flush(LOG_TIMEOUT);
+    log_lines::flush(LOG_FLUSH_TIMEOUT);
     code
 }
 
@@ -81,8 +81,8 @@ fn start(
     }
     config.http.connections_max =
         open_files::limit_clients(config.http.connections_max).map_err(Exit::other)?;
-    // Connections to this node are served by threads of their own. This runtime has one thread, the
-    // tokio worker, for slow requests, large transfers between nodes, and background tasks.
+    // This runtime has a single worker thread. It runs slow requests, large transfers between
+    // nodes, and background tasks. Connections to this node are served by other threads.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

@@ -24,14 +24,13 @@ use tokio::time::timeout;
 use crate::cluster::discovery;
 use crate::data_files::DataFiles;
 
-/// How much recovery adds to the revisions. This exceeds the number of writes that could have
-/// existed only on the lost nodes. So no revision that a client knows from the old cluster is used
-/// again in the new one.
+/// How much recovery adds to all revisions. The lost nodes may have had newer writes, but far fewer
+/// than this. So the new cluster never reuses a revision that a client saw in the old one.
 pub const REVISIONS_RAISED_BY: u64 = 1 << 32;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The directories that were read.
+/// The surviving data directories of a stopped cluster, after they have been read.
 struct Stopped {
     files: DataFiles,
     /// `--encryption-key-file`.
@@ -112,7 +111,7 @@ impl StoppedCluster for Stopped {
                 && newest.members().all(|(_, member)| member.address != it.address)
         };
         Box::pin(async move {
-            let answers = join_all(addresses.into_iter().map(ask)).await;
+            let answers = join_all(addresses.into_iter().map(identify_node)).await;
             let hellos = answers.into_iter().collect::<Result<Vec<_>, String>>()?;
             let is_member =
                 |state| matches!(state, NodeState::Formed { cluster } if cluster == self.cluster);
@@ -159,7 +158,7 @@ impl StoppedCluster for Stopped {
 /// Asks which node is at `address`. Returns `None` if no connection can be made. Fails if something
 /// accepts connections but does not identify itself: that may be a member that requires TLS, or is
 /// not responding at the moment.
-async fn ask(address: &str) -> Result<Option<Hello>, String> {
+async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
     if let Ok(hello) = discovery::hello(address, None).await {
         return Ok(Some(hello));
     }

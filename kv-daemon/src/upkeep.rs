@@ -65,8 +65,8 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         if leader_term != core.term {
             (leader_term, committed_before) = (core.term, core.committed);
         }
-        // No lease can be renewed before this node has applied what earlier leaders have committed,
-        // so no lease may expire before then either.
+        // Clients cannot renew leases until this node has applied what earlier leaders committed.
+        // So do not expire any lease until then.
         if core.applied < committed_before {
             continue;
         }

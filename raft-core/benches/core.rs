@@ -2,8 +2,8 @@
 //!
 //! Three nodes run in one thread, without disks or sockets: logs are in memory, and messages are
 //! moved, not serialized. A round proposes a batch to the leader and delivers messages until all
-//! three nodes have applied it. This includes the heartbeat that announces the new commit index to
-//! the followers, and its answers.
+//! three nodes have applied it. This includes the heartbeat that announces the new commit index,
+//! and the followers' answers to it.
 //!
 //! To compare with another Raft implementation, measure it under the same conditions: a write is
 //! durable as soon as it is requested, and the logs are compacted every 20,000 proposals, within

@@ -25,7 +25,7 @@ fn main() {
     divan::main();
 }
 
-/// The bytes of a command: a key of 16 bytes and a value of 256.
+/// The size of a command: a key of 16 bytes and a value of 256.
 const COMMAND_BYTES: usize = 272;
 
 /// The approximate size of an entry in a batch: the command and the header of its record.

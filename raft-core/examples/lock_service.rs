@@ -1,8 +1,9 @@
 //! A lock service: locks that expire, with fencing tokens.
 //!
-//! A state machine must not read a clock, so each command carries the current time. A holder may be
-//! paused until after its lock expires, without noticing. So each grant has a larger token than all
-//! earlier grants, and the protected resource refuses a token that is smaller than one it has seen.
+//! A state machine must not read a clock, so each command carries the current time. A process that
+//! holds a lock may be paused, and not notice that the lock has expired in the meantime. So each
+//! grant has a larger token than all earlier grants, and the protected resource refuses a token
+//! that is smaller than one it has seen.
 //!
 //! This runs on one node. For a cluster, start each node with `Node::open_member`; nothing else
 //! changes.

@@ -1,8 +1,9 @@
 //! A replicated work queue on three nodes in one process. The leader is stopped while jobs are added
 //! and taken, and still each job is handed out exactly once.
 //!
-//! A submission may end without a known outcome. So each client numbers its commands, and the state
-//! remembers each client's last command number and reply. This makes it safe to repeat a command.
+//! Sometimes a client cannot know whether its command was applied. So each client numbers its
+//! commands, and the state remembers each client's last command number and reply. This makes it
+//! safe to repeat a command.
 //!
 //! `cargo run --example queue`
 

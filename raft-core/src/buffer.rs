@@ -2,7 +2,7 @@
 //! such buffers.
 //!
 //! Usually `Bytes` allocates its reference count separately, when it is first cloned. For a command
-//! of a few hundred bytes this costs a tenth more memory, and one more allocation in each write.
+//! of a few hundred bytes this costs about 10 % more memory, and one more allocation in each write.
 //! For up to 512 bytes, this module puts the data and the reference count in one allocation.
 
 use bytes::Bytes;

@@ -23,27 +23,28 @@ pub struct Config {
     /// needlessly. With a longer timeout, a crashed leader is replaced later, unless a closed
     /// connection reveals the crash.
     pub election_timeout_min: Duration,
-    /// The maximum payload bytes of one append message. Default 1 MiB; can be set to at most 32
-    /// MiB. A larger entry is sent alone. A smaller limit means more messages; a larger limit means
-    /// longer pauses between acknowledgements.
+    /// The maximum total size of the entries in one append message. Default 1 MiB; can be set to at
+    /// most 32 MiB. A larger entry is sent alone. A smaller limit means more messages; a larger
+    /// limit means longer pauses between acknowledgements.
     pub append_bytes_max: u64,
-    /// The maximum entry bytes sent to one follower and not acknowledged yet. Default 8 MiB. With a
-    /// smaller limit, distant followers fall behind. With a larger limit, more must be resent after
-    /// a message is lost.
+    /// The maximum total size of the entries sent to one follower and not acknowledged yet. Default
+    /// 8 MiB. With a smaller limit, distant followers fall behind. With a larger limit, more must
+    /// be resent after a message is lost.
     pub inflight_bytes_max: u64,
-    /// The maximum bytes of one command. Default 64 MiB + 64 KiB. A larger command is refused as
+    /// The maximum size of one command. Default 64 MiB + 64 KiB. A larger command is refused as
     /// `TooLarge`.
     pub entry_bytes_max: u64,
-    /// The maximum bytes of entries on a leader that are not committed, or not durable on its own
-    /// disk. Default 256 MiB. Beyond this, proposals are refused as `Busy`. If there are no such
-    /// entries, a single proposal is accepted even if it exceeds this limit.
+    /// The maximum total size of a leader's entries that are not yet committed or not yet synced to
+    /// its own disk. Default 256 MiB. Beyond this, proposals are refused as `Busy`. If there are no
+    /// such entries, a single proposal is accepted even if it exceeds this limit.
     pub uncommitted_bytes_max: u64,
-    /// The maximum entry bytes handed out to apply at once. Default 64 KiB. A smaller limit needs
-    /// more rounds of the node's event loop. With a larger limit, messages wait longer while a long
-    /// log is replayed (applying a thousand small entries takes about a millisecond).
+    /// The maximum total size of the entries passed to the state machine in one batch. Default 64
+    /// KiB. A smaller limit needs more rounds of the node's event loop. With a larger limit,
+    /// messages wait longer while a long log is replayed (applying a thousand small entries takes
+    /// about a millisecond).
     pub apply_bytes_max: u64,
-    /// The maximum number of reads that wait for a heartbeat round or for an answer of the leader.
-    /// Default 65,536. Beyond this, reads are refused as `Busy`.
+    /// The maximum number of reads that wait for a heartbeat round or for an answer from the
+    /// leader. Default 65,536. Beyond this, reads are refused as `Busy`.
     pub reads_max: usize,
     /// A snapshot is due when the log since the last snapshot is larger than this many bytes, and
     /// also larger than that snapshot. Default 64 MiB. A smaller value causes more snapshots; a
@@ -52,13 +53,14 @@ pub struct Config {
     /// A snapshot is also due when the log since the last snapshot holds this many entries, unless
     /// this node is sending a snapshot to a member. Default 1,000,000.
     pub snapshot_entries: u64,
-    /// After a snapshot, this many bytes of the log that it covers are kept for slow followers.
-    /// Default 16 MiB. With a smaller value, a follower that was offline needs a whole snapshot
-    /// sooner. A larger value uses more memory.
+    /// When a snapshot compacts the log, this many bytes of the entries that it covers are kept for
+    /// slow followers. Default 16 MiB. With a smaller value, a follower that was offline needs a
+    /// whole snapshot sooner. A larger value uses more memory.
     pub retained_bytes_min: u64,
-    /// While a follower is catching up, a leader keeps up to this many bytes of the log that a new
-    /// snapshot covers. Default 256 MiB. With a smaller value and heavy writes, a follower that has
-    /// just received a snapshot may immediately need another. A larger value uses more memory.
+    /// While a follower is catching up, a leader may keep more than `retained_bytes_min` after a
+    /// snapshot: up to this many bytes. Default 256 MiB. With a smaller value and heavy writes, a
+    /// follower that has just received a snapshot may immediately need another. A larger value uses
+    /// more memory.
     pub retained_bytes_max: u64,
     /// How many bytes of a snapshot are sent in one message. Default 1 MiB; can be set to at most
     /// 32 MiB.

@@ -2,9 +2,9 @@
 //!
 //! ## Where to look
 //!
-//! | for | see |
+//! | topic | see |
 //! |---|---|
-//! | your state machine | [`TypedState`](typed::TypedState); for a large state [`StateMachine`](state_machine::StateMachine) |
+//! | your state machine | [`TypedState`](typed::TypedState); or, for a large state, [`StateMachine`](state_machine::StateMachine) |
 //! | starting a node | [`Node::open`](node::Node::open), [`Node::open_member`](node::Node::open_member), [`MemberOptions`](node::MemberOptions) |
 //! | using it | [`Handle::submit`](node::Handle::submit), [`Handle::read`](node::Handle::read), [`Handle::status`](node::Handle::status), [`Handle::events`](node::Handle::events) |
 //! | the network | [`TcpTransport`](transport::TcpTransport), [`InMemoryNetwork`](transport::InMemoryNetwork), or [your own](transport) |

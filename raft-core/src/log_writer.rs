@@ -1,8 +1,8 @@
-//! Writes the log of a replica (layer 3). A [`LogWriter`] carries out all waiting writes in one
-//! batch with one sync. It requests the next segment (log file) in advance, and keeps the writes
-//! while the disk is full. When no more writes come, it appends an empty batch, so that recovery
-//! can tell that the last real batch was synced. A [`PieceReader`] reads snapshots for followers
-//! and for our own state machine.
+//! Writes the log of a replica (layer 3 in `docs/architecture.md`). A [`LogWriter`] carries out all
+//! waiting writes in one batch with one sync. It requests the next segment (log file) in advance,
+//! and queues the writes while the disk is full. When no more writes come, it *seals* the last
+//! batch: it appends an empty batch, which shows recovery that the batch before it was synced. A
+//! [`PieceReader`] reads snapshots for followers and for our own state machine.
 //!
 //! Neither uses a thread or a clock: the threads of a node and the simulator run the same code, and
 //! pass in the time. Results for the replica are returned as [`Input`]s. Any failure other than a
@@ -18,9 +18,8 @@ use crate::storage::{NewSegment, Removal, SegmentJob, Storage, Written};
 use crate::types::{LogPosition, Time};
 use crate::write::Write;
 
-/// How long to wait for more writes before appending the empty batch that proves that the last real
-/// batch was synced.
-const PROVE_AFTER: Duration = Duration::from_millis(500);
+/// How long to wait for more writes before sealing the last batch with an empty one.
+const SEAL_AFTER: Duration = Duration::from_millis(500);
 
 /// How long to wait after the disk was full before trying again.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -40,7 +39,7 @@ pub struct LogWriter {
     /// Whether the disk has room, as it was last reported to the replica.
     reported_room: bool,
     /// When to append the empty batch; `None` if no empty batch is needed.
-    prove_at: Option<Time>,
+    seal_at: Option<Time>,
 }
 
 /// The result of [`LogWriter::work`].
@@ -62,7 +61,7 @@ impl LogWriter {
             retry_segment_at: None,
             segment_failed: false,
             reported_room: true,
-            prove_at: None,
+            seal_at: None,
         }
     }
 
@@ -114,11 +113,11 @@ impl LogWriter {
             if closing || may_retry(self.retry_write_at, now) {
                 self.write(now, &mut result)?;
             }
-        } else if self.prove_at.is_some_and(|at| closing || at <= now) {
-            self.prove()?;
+        } else if self.seal_at.is_some_and(|at| closing || at <= now) {
+            self.seal()?;
         }
-        if closing && self.waiting.is_empty() && self.prove_at.is_some() {
-            self.prove()?;
+        if closing && self.waiting.is_empty() && self.seal_at.is_some() {
+            self.seal()?;
         }
         self.report_room(&mut result);
         Ok(result)
@@ -126,15 +125,15 @@ impl LogWriter {
 
     /// When [`LogWriter::work`] or [`LogWriter::segment_job`] is next needed, if no write comes.
     pub fn deadline(&self) -> Time {
-        let prove = if self.waiting.is_empty() { self.prove_at } else { None };
-        let times = [prove, self.retry_write_at, self.retry_segment_at];
+        let seal = if self.waiting.is_empty() { self.seal_at } else { None };
+        let times = [seal, self.retry_write_at, self.retry_segment_at];
         times.into_iter().flatten().min().unwrap_or(Time::NEVER)
     }
 
     /// Whether [`LogWriter::work`] would access the disk now, even without new writes.
     pub fn is_due(&self, now: Time) -> bool {
         if self.waiting.is_empty() {
-            self.prove_at.is_some_and(|at| at <= now)
+            self.seal_at.is_some_and(|at| at <= now)
         } else {
             may_retry(self.retry_write_at, now)
         }
@@ -149,7 +148,7 @@ impl LogWriter {
             written => written?,
         };
         self.retry_write_at = None;
-        self.prove_at = Some(now + PROVE_AFTER);
+        self.seal_at = Some(now + SEAL_AFTER);
         let failed = written.install_failed.iter().copied().map(Input::InstallFailed);
         let no_space = written.no_space.iter().copied().map(Input::NoSpaceForSnapshot);
         result.inputs.extend(failed.chain(no_space));
@@ -158,8 +157,8 @@ impl LogWriter {
         Ok(())
     }
 
-    fn prove(&mut self) -> Result<(), StorageError> {
-        self.prove_at = None;
+    fn seal(&mut self) -> Result<(), StorageError> {
+        self.seal_at = None;
         match self.storage.seal_last_batch() {
             // If the disk is full, skip the empty batch: the next real batch proves the same.
             Ok(()) | Err(StorageError::NoSpace { .. }) => Ok(()),

@@ -68,7 +68,8 @@ impl Membership {
 
     /// A membership with these lists. Returns `None` unless all of these rules hold: there is at
     /// least one voter; `members` has exactly the ids in the other three lists; no learner is also
-    /// a voter; only voters have a replacement, and at most one each.
+    /// a voter; a learner with the goal `Replacement` names a voter, and no two learners name the
+    /// same voter.
     pub fn new(
         members: BTreeMap<NodeId, Member>,
         voters: BTreeSet<NodeId>,

@@ -62,7 +62,7 @@ pub enum Body {
     Append {
         /// The entry before the first of `entries`.
         prev: LogPosition,
-        /// Contiguous, may be empty (a probe).
+        /// Consecutive entries. May be empty if the leader only probes where the logs match.
         entries: Vec<Entry>,
         /// The leader's commit index.
         commit: Index,

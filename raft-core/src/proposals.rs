@@ -1,11 +1,11 @@
 //! The outcomes of proposals and reads, and the requests whose outcome is still open.
 //!
 //! An outcome never claims more than is known. A command counts as not applied only if it did not
-//! reach the log, or if an entry of a later term was committed at its index or before. If its entry
-//! is truncated or this node loses leadership, the proposal keeps waiting, because the next leader
-//! may have the entry and commit it. If a snapshot covers the entry, a sync fails or the node
-//! stops, the outcome is unknown. This file uses no thread and no clock, and decides nothing about
-//! the log: the `replica` module reports which entries were applied.
+//! reach the log, or if an entry of a later term was committed at the same or a lower index. If its
+//! entry is truncated or this node loses leadership, the proposal keeps waiting, because the next
+//! leader may have the entry and commit it. If a snapshot covers the entry, a sync fails or the
+//! node stops, the outcome is unknown. This file uses no thread and no clock, and decides nothing
+//! about the log: the `replica` module reports which entries were applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -143,8 +143,8 @@ impl WaitingReads {
         }
     }
 
-    /// The core has confirmed a read: it may be answered once `index` is applied. Reads that have
-    /// already ended are ignored.
+    /// Records that the core has confirmed a read: it may be answered once `index` is applied.
+    /// Reads that have already ended are ignored.
     pub(crate) fn confirm(&mut self, id: ReadId, index: Index) {
         if let Some(read) = self.reads.get_mut(&id) {
             read.index = Some(index);

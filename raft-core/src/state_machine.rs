@@ -5,8 +5,9 @@
 //!
 //! `StateMachine` has three required methods. Replicas that apply the same commands in the same
 //! order must reach the same state, so `apply` must not use a clock, a random source or anything
-//! else outside the state. `apply` returns no error. If the condition of a command does not hold,
-//! the reply says so. A disk failure stops the whole node.
+//! else outside the state. `apply` returns no error. If a command cannot be carried out, for
+//! example because its condition does not hold, say so in the reply. A disk failure stops the whole
+//! node.
 
 use std::error::Error;
 use std::fmt;
@@ -69,8 +70,8 @@ pub trait StateMachine: Send + 'static {
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
     /// were written, and in the same order. After [`Restore::End`] the state is exactly what it was
     /// when the snapshot was taken. If the process dies before that, the next start begins again
-    /// with [`Restore::Begin`]. If a piece takes a millisecond or more, call
-    /// [`yield_if_due`](crate::yielding::yield_if_due) in between.
+    /// with [`Restore::Begin`]. If restoring one piece takes a millisecond or more, call
+    /// [`yield_if_due`](crate::yielding::yield_if_due) regularly during that work.
     fn restore(&mut self, step: Restore) -> Result<(), Malformed>;
 
     /// Why this state machine cannot continue, for example after a command that only a newer

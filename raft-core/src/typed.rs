@@ -123,8 +123,9 @@ impl<T: TypedState> Typed<T> {
         Ok(bytes.into_boxed_slice().into())
     }
 
-    /// Saves the state and checks that it loads again. If not, marks the state machine as failed:
-    /// the log is deleted after a snapshot, so an unreadable snapshot would lose all data.
+    /// Saves the state and checks that it loads again. If not, marks the state machine as failed.
+    /// Log entries are deleted once a snapshot covers them, so an unreadable snapshot would lose
+    /// all data.
     fn save(&self) -> Bytes {
         match self.state.save().and_then(|bytes| T::load(&bytes).map(|_| bytes)) {
             Ok(bytes) => bytes.into(),

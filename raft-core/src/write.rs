@@ -1,5 +1,5 @@
 //! The types that consensus and storage share: the writes that have to be made durable, and the
-//! state that a node finds on its disk when it starts. Consensus and storage do not know each
+//! state that a node finds on its disk when it starts. Neither of the two modules depends on the
 //! other.
 
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 //! Lets other threads run during long work on a snapshot: storing, verifying and restoring it.
 //!
-//! Such work keeps a core busy for seconds. The scheduler of the operating system lets it finish a
-//! time slice of some milliseconds before a thread that has become ready gets that core. A request
-//! passes through several threads, so on a machine with few cores it would wait several times. To
-//! avoid that, long work calls [`yield_if_due`] after each short step.
+//! Such work keeps a core busy for seconds. A thread that becomes ready has to wait for the end of
+//! the current time slice, which lasts some milliseconds. A request passes through several threads,
+//! so on a machine with few cores it would wait several times. To avoid that, long work calls
+//! [`yield_if_due`] after each short step.
 //!
 //! Yielding costs almost nothing if no other thread is ready. It changes no result, so code that
 //! has to be deterministic may call it.
@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 /// The shortest time between two yields. A larger value makes other threads wait longer. A smaller
 /// value adds system calls.
-const WORK_MIN: Duration = Duration::from_micros(50);
+const YIELD_INTERVAL_MIN: Duration = Duration::from_micros(50);
 
 /// A thread that has yielded may wait for a whole time slice of another program. It then works for
 /// a third of that time before it yields again, so that it keeps a quarter of a core on a machine
 /// that is always busy.
-const WAIT_PER_WORK: u32 = 3;
+const WAIT_TO_WORK_RATIO: u32 = 3;
 
 /// Gives the core to a thread that waits for one, unless the calling thread has done so recently.
 /// To be called after each step of long work, about every 100 us.
@@ -37,7 +37,7 @@ pub fn yield_if_due() {
 
 /// How long to work without yielding, after a yield that took this long.
 fn work_after(waited: Duration) -> Duration {
-    (waited / WAIT_PER_WORK).max(WORK_MIN)
+    (waited / WAIT_TO_WORK_RATIO).max(YIELD_INTERVAL_MIN)
 }
 
 #[cfg(test)]
@@ -47,6 +47,6 @@ mod tests {
     #[test]
     fn a_thread_that_had_to_wait_keeps_a_quarter_of_the_time() {
         assert_eq!(work_after(Duration::from_millis(3)), Duration::from_millis(1));
-        assert_eq!(work_after(Duration::ZERO), WORK_MIN);
+        assert_eq!(work_after(Duration::ZERO), YIELD_INTERVAL_MIN);
     }
 }

@@ -1,5 +1,5 @@
 //! Runs a custom state machine, a bank, in the simulator. No matter how nodes crash, transfers must
-//! neither create nor lose money. `cargo run --release -p sim-tests --example bank`
+//! neither create nor lose money. Run it with `cargo run --release -p sim-tests --example bank`
 
 use bytes::Bytes;
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
@@ -8,7 +8,7 @@ use sim_tests::app::{OpId, simple::SimpleApp};
 use sim_tests::plan::{ClientOp, OpKind, generate};
 use sim_tests::run;
 
-/// Eight accounts with 100 each.
+/// The balances of eight accounts. Each starts at 100.
 #[derive(Debug)]
 struct Bank([u8; 8]);
 

@@ -88,7 +88,8 @@ impl MachineDisk {
         MachineDisk { disk, extras: Arc::new(Mutex::new(extras)) }
     }
 
-    /// The disk for a process that starts now; see [`SimulatedDisk::handle`].
+    /// The handle through which a newly started process uses this disk; see
+    /// [`SimulatedDisk::handle`].
     pub fn handle(&self) -> Result<Arc<dyn Disk>, StorageError> {
         self.handle_of(&self.disk)
     }
@@ -145,8 +146,8 @@ impl MachineDisk {
         self.extras().slow = by;
     }
 
-    /// Draws how long the next storage call takes. The caller has to let that time pass before it
-    /// carries out the call.
+    /// Returns a random duration for the next storage call. The caller has to let that time pass
+    /// before it carries out the call.
     pub fn draw_call_time(&self) -> Duration {
         let mut extras = self.extras();
         let DiskLatency { sync_min, sync_max } = extras.latency;

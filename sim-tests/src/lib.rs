@@ -8,7 +8,8 @@
 //! **To test a state machine of your own, see [`simulate`].** Add this crate to your
 //! `[dev-dependencies]`, by its path or Git address and with `default-features = false`.
 //!
-//! The marks in the diagram measure coverage: they are rare situations that some run must reach.
+//! The *marks* in the diagram measure coverage. Each mark is a rare situation that at least one run
+//! must reach.
 //!
 //! Each module may use only the modules above it in this list (`tests/layers.rs` checks that):
 //!
@@ -16,9 +17,9 @@
 //! |---|---|
 //! | `rng`, `rules` | the random streams, and the rules that every run has to keep |
 //! | `plan/` | all decisions made before a run: generated, read from text, shrunk |
-//! | `disk`, `wrong_files` | the simulated disk, and wrong files with valid checksums |
+//! | `disk`, `wrong_files` | the simulated disk, and files that have valid checksums but wrong contents |
 //! | `app/` | the application on top of Raft: any state machine |
-//! | `observers/` | the events that observers receive, and transcript, HTML page, marks and reports |
+//! | `observers/` | the trace events, and the observers that produce the transcript, HTML page, marks and reports |
 //! | `checkers/` | observers that fail a run: the invariants of Raft |
 //! | `world/` | carries out a plan: machines, processes, network, clients, faults |
 //! | `run` | runs a plan with any state machine |

@@ -154,7 +154,7 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
     Ok(summary.failure.is_none() && is_deterministic)
 }
 
-/// The longest time for shrinking a plan.
+/// The time limit for shrinking a plan.
 const SHRINK_MAX: Duration = Duration::from_secs(55);
 
 /// Shrinks a plan and writes the smaller one to a file. Returns whether the plan broke no rule.

@@ -87,8 +87,9 @@ pub enum SimulationError {
 /// # Ok::<(), sim_tests::SimulationError>(())
 /// ```
 ///
-/// The runs use the first seeds that give a cluster of this size, so every call makes the same
-/// runs. To examine a failure, add print statements to your `apply` or `check` and repeat the call.
+/// The runs use the first seeds that give a cluster of this size, so every call runs the same
+/// simulations. To examine a failure, add print statements to your `apply` or `check` and repeat
+/// the call.
 ///
 /// # Errors
 ///
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
 
     /// Whether `apply` depends on something outside the state.
-    static USES_CALLS: AtomicBool = AtomicBool::new(false);
+    static IS_NONDETERMINISTIC: AtomicBool = AtomicBool::new(false);
     static CALLS: AtomicU64 = AtomicU64::new(0);
 
     /// A sum that should stay even.
@@ -162,7 +163,7 @@ mod tests {
         type Command = u8;
         type Reply = ();
         fn apply(&mut self, amount: u8) {
-            self.0 += match USES_CALLS.load(Ordering::Relaxed) {
+            self.0 += match IS_NONDETERMINISTIC.load(Ordering::Relaxed) {
                 true => 2 * CALLS.fetch_add(1, Ordering::Relaxed),
                 false => u64::from(amount),
             };
@@ -181,7 +182,7 @@ mod tests {
     #[test]
     fn a_state_that_breaks_its_rule_or_is_not_deterministic_is_found() {
         assert!(simulate::<Sum>(3, 5).unwrap_err().to_string().contains("the sum is odd"));
-        USES_CALLS.store(true, Ordering::Relaxed);
+        IS_NONDETERMINISTIC.store(true, Ordering::Relaxed);
         assert!(matches!(simulate::<Sum>(3, 5), Err(SimulationError::Broken { .. })));
         assert_eq!(simulate::<Sum>(8, 1), Err(SimulationError::NoSuchSize(8)));
     }

@@ -42,14 +42,13 @@ struct Node {
 }
 
 impl Node {
-    /// Creates a node, which encrypts its files for a third of the seeds. That choice uses
-    /// `seed / 24`, so that it is independent of the choices that the tests derive from
-    /// `seed % 24`.
+    /// Creates a node. For a third of the seeds, its files are encrypted. The tests make their own
+    /// choices by `seed % 24`, so this choice uses `seed / 24` to be independent of them.
     fn new(seed: u64) -> Node {
-        Node::on(MachineDisk::new(seed, seed / 24 % 3 == 1), seed)
+        Node::on_disk(MachineDisk::new(seed, seed / 24 % 3 == 1), seed)
     }
 
-    fn on(disk: MachineDisk, seed: u64) -> Node {
+    fn on_disk(disk: MachineDisk, seed: u64) -> Node {
         let mut node = Node {
             disk,
             rng: Rng::stream(seed, "the node", 0),
@@ -105,12 +104,12 @@ impl Node {
         let dir = DataDir::open(disk.clone(), None, 1 << 40)?;
         let (storage, recovered) = Storage::open(disk, dir.meta(), self.options())?;
         assert_eq!(dir.meta().cluster, Some(CLUSTER), "a formed node stays formed");
-        self.check(&recovered);
+        self.check_recovered(&recovered);
         self.running = Some((dir, storage));
         Ok(())
     }
 
-    fn check(&mut self, recovered: &Recovered) {
+    fn check_recovered(&mut self, recovered: &Recovered) {
         let Recovered { hard_state, snapshot, log_start, entries } = recovered;
         assert!(self.hard_state.term <= hard_state.term, "the term went back");
         if hard_state.term == self.hard_state.term && self.hard_state.vote.is_some() {
@@ -137,7 +136,7 @@ impl Node {
     }
 
     /// Does one random operation of a running node. An error ends the process.
-    fn act(&mut self) -> Result<(), StorageError> {
+    fn random_operation(&mut self) -> Result<(), StorageError> {
         match self.rng.below(12) {
             0 => self.storage().seal_last_batch(),
             1 | 2 => {
@@ -178,7 +177,7 @@ impl Node {
         let write = Write { id, snapshots, hard_state, truncate_from: None, entries };
         let written = match self.storage().write(std::slice::from_ref(&write)) {
             Err(StorageError::NoSpace { .. }) => {
-                // Free the disk. The same write must then succeed.
+                // Make room on the disk. The same write must then succeed.
                 self.disk.set_full(false);
                 self.storage().write(&[write])
             }
@@ -202,7 +201,7 @@ impl Node {
             let image = self.disk.handle_of(&self.disk.durable_image())?;
             let meta = self.running.as_ref().expect("a process runs").0.meta().clone();
             let (_, recovered) = Storage::open(image, &meta, self.options())?;
-            self.check(&recovered);
+            self.check_recovered(&recovered);
         }
         Ok(())
     }
@@ -237,7 +236,7 @@ impl Node {
         &mut self.running.as_mut().expect("a process runs").1
     }
 
-    fn end(&mut self, crash: Crash) -> CrashEffects {
+    fn crash(&mut self, crash: Crash) -> CrashEffects {
         let effects = self.disk.crash(crash);
         self.running = None;
         effects
@@ -269,7 +268,8 @@ fn acknowledged_data_survives_everything_except_damage() {
                 arm_random_fault(&node.disk, &mut rng);
             }
             node.rng = rng;
-            let result = if node.running.is_some() { node.act() } else { node.start() };
+            let result =
+                if node.running.is_some() { node.random_operation() } else { node.start() };
             match result {
                 Err(error) if error.is_damage() => {
                     assert!(
@@ -286,7 +286,7 @@ fn acknowledged_data_survives_everything_except_damage() {
                 _ => {}
             }
             let crash = *node.rng.pick(&[Crash::Process, allowed, allowed]);
-            let effects = node.end(crash);
+            let effects = node.crash(crash);
             damaged |= effects.damage;
             losses += u64::from(effects.lost_anything());
             crashes += 1;
@@ -307,15 +307,15 @@ fn damage_is_reported_or_does_no_harm() {
         let mut node = Node::new(seed);
         node.start().unwrap();
         let before = node.rng.below(40);
-        (0..before).for_each(|_| node.act().unwrap());
+        (0..before).for_each(|_| node.random_operation().unwrap());
         let Some(damaged_file) = node.disk.rot(rots[rot_at], kinds[kind_at]) else { continue };
         damaged_files[rot_at][kind_at] += 1;
-        // The running process notices the damage only if it tries to remove a file that is gone. In
-        // 70% of the runs, write nothing more, so that a damaged last batch stays last: recovery
-        // must not mistake it for a batch that was never written.
+        // The running process notices the damage only if it tries to remove a file that is gone.
+        // In 70% of the runs, nothing more is written, so that a damaged last batch remains the
+        // last one. Recovery must not mistake it for a batch that was never written.
         let after = if node.rng.chance(700_000) { 0 } else { node.rng.below(20) };
         for _ in 0..after {
-            if let Err(error) = node.act() {
+            if let Err(error) = node.random_operation() {
                 assert!(
                     rots[rot_at] == Rot::Gone || error.is_damage(),
                     "{damaged_file:?}: {error}"
@@ -324,7 +324,7 @@ fn damage_is_reported_or_does_no_harm() {
             }
         }
         let crash = *node.rng.pick(&[Crash::Power, Crash::Process]);
-        node.end(crash);
+        node.crash(crash);
         // If `start` succeeds, it has checked that no acknowledged data is missing.
         if let Err(error) = node.start() {
             assert!(error.is_damage(), "{damaged_file:?}: {error}");
@@ -358,8 +358,8 @@ fn wrong_files_are_refused_and_not_changed() {
         let mut node = Node::new(seed);
         node.start().unwrap();
         let before = node.rng.below(60);
-        (0..before).for_each(|_| node.act().unwrap());
-        node.end(Crash::Process);
+        (0..before).for_each(|_| node.random_operation().unwrap());
+        node.crash(Crash::Process);
         let kind =
             [FileKind::Wal, FileKind::Wal, FileKind::Snapshot, FileKind::Meta][seed as usize % 4];
         let Some(path) = node.disk.replaceable_files(kind).last().cloned() else { continue };
@@ -384,7 +384,7 @@ fn wrong_files_are_refused_and_not_changed() {
                         "seed {seed}: starts on {path} of {origin:?}"
                     );
                     ignored += 1;
-                    node.end(Crash::Process);
+                    node.crash(Crash::Process);
                     assert!(node.disk.restore_file(), "{path} of {origin:?} was changed");
                     // The restored snapshot may be newer than the one from which this start
                     // recovered, so the test of this file ends here.
@@ -416,9 +416,9 @@ fn each_kind_of_rot_changes_only_data_whose_loss_can_be_noticed() {
     let mut damaged_files = [0; 6];
     for seed in 0..600 {
         let rot = rots[seed as usize % 6];
-        let mut node = Node::on(MachineDisk::new(seed, false), seed);
+        let mut node = Node::on_disk(MachineDisk::new(seed, false), seed);
         node.start().unwrap();
-        (0..15).for_each(|_| node.act().unwrap());
+        (0..15).for_each(|_| node.random_operation().unwrap());
         let paths = node.disk.paths();
         let before: Vec<Vec<u8>> =
             paths.iter().map(|path| node.disk.contents(path).unwrap()).collect();

@@ -19,14 +19,14 @@ const STEPS_MAX: u64 = 1_000_000;
 
 #[test]
 fn every_recorded_history_gets_its_known_verdict() {
-    let Some(folder) = folder() else {
+    let Some(folder) = histories_folder() else {
         println!("skipped: there are no recorded histories in ../shared/histories");
         return;
     };
     let mut wrong = Vec::new();
     let mut hardest = (0, String::new());
     let verdicts = verdicts(&folder);
-    assert!(50 < verdicts.len(), "the verdicts are there");
+    assert!(50 < verdicts.len(), "too few histories have a known verdict");
     for (name, expected) in &verdicts {
         let text = fs::read_to_string(folder.join(name)).unwrap();
         let found = match name.ends_with(".log") {
@@ -45,7 +45,7 @@ fn every_recorded_history_gets_its_known_verdict() {
 
 /// Finds the recordings: `shared/histories` in the nearest directory above the workspace that has
 /// them.
-fn folder() -> Option<PathBuf> {
+fn histories_folder() -> Option<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent()?;
     let mut above = workspace.ancestors().skip(1).map(|it| it.join("shared/histories"));
     above.find(|it| it.join("expected.json").is_file())

@@ -45,7 +45,8 @@ const SMALL: Shape = Shape {
     operations_per_transaction: None,
 };
 
-fn times() -> usize {
+/// The factor by which `CHECKERS_TIMES` multiplies the number of histories.
+fn repeat_factor() -> usize {
     std::env::var("CHECKERS_TIMES").map_or(1, |it| it.parse().expect("a number"))
 }
 
@@ -54,7 +55,7 @@ fn times() -> usize {
 #[test]
 fn correct_histories_pass() {
     let mut rng = Rng::new(1);
-    for round in 0..400 * times() {
+    for round in 0..400 * repeat_factor() {
         let shape = Shape {
             operations: 1 + rng.below(300),
             clients: 1 + rng.below(12),
@@ -126,7 +127,7 @@ fn the_order_of_the_log_makes_the_search_short() {
 fn search_and_brute_force_agree_on_small_histories() {
     let mut rng = Rng::new(2);
     let (mut correct, mut searches) = (0, 0);
-    let rounds = 100_000 * times();
+    let rounds = 100_000 * repeat_factor();
     for round in 0..rounds {
         let operations = 2 + rng.below(5);
         let operations_per_transaction = rng.one_in(2).then_some(2);
@@ -158,7 +159,7 @@ fn search_and_brute_force_agree_on_small_histories() {
 fn search_and_brute_force_agree_on_transactions_over_two_keys() {
     let mut rng = Rng::new(3);
     let mut correct = 0;
-    let rounds = 20_000 * times();
+    let rounds = 20_000 * repeat_factor();
     for round in 0..rounds {
         let calls = random_transactions(&mut rng);
         let model = StoreModel { key_count: 2, keys_move: false };
@@ -320,7 +321,7 @@ fn a_search_that_reaches_its_limit_does_not_pass() {
 fn one_changed_read_is_caught_or_still_linearizable() {
     let mut rng = Rng::new(5);
     let (mut changes, mut still_linearizable) = (0, 0);
-    let rounds = 10_000 * times();
+    let rounds = 10_000 * repeat_factor();
     while changes < rounds {
         let operations = 4 + rng.below(8);
         let keys = 1 + rng.below(2);
@@ -350,7 +351,7 @@ fn one_changed_read_is_caught_or_still_linearizable() {
 fn most_wrong_answers_in_long_histories_are_caught() {
     let mut rng = Rng::new(6);
     let (mut changes, mut caught) = (0, 0);
-    while changes < 60 * times() {
+    while changes < 60 * repeat_factor() {
         let shape = Shape {
             operations: 3_000,
             clients: 10,
@@ -428,12 +429,13 @@ impl HistoryWriter {
         self.history.end(Time(1), id, Ending::Failed { outcome: Some(outcome) });
     }
 
+    /// Records that the command of `request` was applied at log index `at`.
     fn log(&mut self, at: u64, request: &Request) {
         let command = Command::encode_request(request).unwrap();
         self.history.applied(Time(1), Index(at).into(), Term(1), &command);
     }
 
-    /// Adds a put that takes effect at index `at` and is answered with revision `at + 1`.
+    /// Adds a put that takes effect at log index `at` and is answered with revision `at + 1`.
     fn put(&mut self, value: &'static str, at: u64, version: u64) -> OpId {
         let id = self.begin(put(value));
         self.log(at, &put(value));
@@ -441,7 +443,7 @@ impl HistoryWriter {
         id
     }
 
-    /// A read that is answered immediately.
+    /// Adds a read that is answered immediately with `saw`, as of log index `at`.
     fn read(&mut self, saw: Option<Record>, at: u64) -> OpId {
         let id = self.begin(get());
         self.answer(id, Answer::Got { record: saw, revision: at + 1 }, at);
@@ -457,14 +459,14 @@ impl HistoryWriter {
         check_all(&self.history).map_err(texts).unwrap();
     }
 
-    /// Checks that A finds an error with this text, and B finds one too.
+    /// Asserts that checker A reports an error containing `words`, and that B reports an error too.
     fn assert_both_fail(&self, words: &str) {
         self.assert_a_fails(words);
         let found = black_box::check(&self.history, &[], black_box::STEPS_MAX);
         found.expect_err("B finds an error");
     }
 
-    /// Checks that A finds an error with this text, and B finds none.
+    /// Asserts that checker A reports an error containing `words`, and that B reports none.
     fn assert_only_a_fails(&self, words: &str) {
         self.assert_a_fails(words);
         black_box::check(&self.history, &[], black_box::STEPS_MAX).expect("B accepts the history");

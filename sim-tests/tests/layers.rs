@@ -112,7 +112,7 @@ const NOT_DETERMINISTIC: &[&str] = &[
     "RandomState",
 ];
 
-/// Names that must not appear in the code of a part of the project.
+/// Pairs of a source path and the names that must not appear in the code at that path.
 const FORBIDDEN_NAMES: [(&str, &[&str]); 21] = [
     ("raft-core/src/types", NOT_DETERMINISTIC),
     ("raft-core/src/membership", NOT_DETERMINISTIC),
@@ -165,7 +165,7 @@ fn modules_use_their_own_layer_and_lower_ones() {
             let module = module_of(&source, &file);
             let (name, layer) =
                 layers.of(&module).unwrap_or_else(|| panic!("{module} belongs to no layer"));
-            for used in used_modules(&names_of(&file)) {
+            for used in used_modules(&names_in_file(&file)) {
                 let Some((other, used_layer)) = layers.of(&used) else { continue };
                 let independent = layers.independent.contains(&(name, other))
                     || layers.independent.contains(&(other, name));
@@ -186,7 +186,7 @@ fn only_events_use_the_simulated_world() {
     for file in rust_files(&world) {
         let is_allowed = file.ends_with("world/mod.rs") || file.starts_with(world.join("events"));
         assert!(
-            is_allowed || !has_word(&names_of(&file), "World"),
+            is_allowed || !has_word(&names_in_file(&file), "World"),
             "{}: names World",
             file.display()
         );
@@ -200,7 +200,7 @@ fn fronts_use_neither_each_other_nor_the_transport() {
     let fronts = root().join("kv-daemon/src/front");
     for file in rust_files(&fronts) {
         let own = module_of(&fronts, &file).split("::").next().unwrap_or_default().to_owned();
-        for used in used_modules(&names_of(&file)) {
+        for used in used_modules(&names_in_file(&file)) {
             // `web` holds only the files of the web page, which the HTTP API serves.
             let allowed = [&own, "access", "shared", "web"];
             let other = used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
@@ -246,7 +246,7 @@ fn forbidden_names_do_not_appear() {
         let files = if path.is_dir() { rust_files(&path) } else { vec![path.with_extension("rs")] };
         assert!(!files.is_empty(), "{part} does not exist");
         for file in files {
-            let code = names_of(&file);
+            let code = names_in_file(&file);
             for word in banned {
                 assert!(!has_word(&code, word), "{}: must not name {word}", file.display());
             }
@@ -258,7 +258,7 @@ fn forbidden_names_do_not_appear() {
 fn only_the_real_disk_opens_files() {
     for file in rust_files(&root().join("raft-core/src")) {
         let real = file.ends_with("storage/disk.rs");
-        assert!(real || !has_word(&names_of(&file), "std::fs"), "{}: std::fs", file.display());
+        assert!(real || !has_word(&names_in_file(&file), "std::fs"), "{}: std::fs", file.display());
     }
 }
 
@@ -268,7 +268,8 @@ fn only_codecs_use_bincode() {
         for file in rust_files(&root().join(part)) {
             let codec = file.ends_with("codec.rs")
                 || file.parent().is_some_and(|dir| dir.ends_with("codec"));
-            assert!(codec || !names_of(&file).contains("bincode::"), "{}: bincode", file.display());
+            let uses_bincode = names_in_file(&file).contains("bincode::");
+            assert!(codec || !uses_bincode, "{}: only codecs may use bincode", file.display());
         }
     }
 }
@@ -334,7 +335,7 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
 
 /// The names in a file's code, one per line. Comments and unit tests are left out, because they may
 /// use any name.
-fn names_of(file: &Path) -> String {
+fn names_in_file(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap();
     let text = text.split("\nmod tests {").next().unwrap_or_default();
     let lines = text.lines().map(|line| line.split("//").next().unwrap_or_default());
@@ -342,7 +343,7 @@ fn names_of(file: &Path) -> String {
 }
 
 /// All names in the code with their paths, one in each line. Imports in braces are written out:
-/// `a::{b, c::d}` is `a::b` and `a::c::d`.
+/// `a::{b, c::d}` becomes `a::b` and `a::c::d`.
 fn names_in(code: &str) -> String {
     let (mut names, mut name) = (String::new(), String::new());
     // For each open brace: the path before it (`a::` in `a::{b}`), or an empty string if the brace

@@ -50,7 +50,8 @@ fn plans_that_once_failed_pass() {
     }
 }
 
-/// Each of the three leaders crashes at each step of a move, while clients write.
+/// There is one run for each step of a move and each of the three roles (source, destination and
+/// coordinator). The leader in that role crashes at that step, while clients write.
 #[test]
 fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
     let steps = "begun exporting copying frozen ready released activated dropping";

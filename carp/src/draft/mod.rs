@@ -52,8 +52,8 @@ pub fn combine(key_hash: u32, member_hash: u32) -> u32 {
 ///
 /// The scores of a member are spread evenly from 0 to its multiplier (times 2^32). With these
 /// multipliers, each member wins a share of the keys proportional to its load factor. If all load
-/// factors are equal, each multiplier is 1. The product of the multipliers is always 1. Asserts
-/// that no load factor is 0.
+/// factors are equal, each multiplier is 1. The product of the multipliers is always 1. Panics if a
+/// load factor is 0.
 pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
     assert!(load_factors.iter().all(|load| 1 <= *load), "load factors begin at 1");
     let total: f64 = load_factors.iter().map(|load| f64::from(*load)).sum();
@@ -63,10 +63,11 @@ pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
     let mut multipliers = vec![0.0; load_factors.len()];
     let (mut previous_share, mut previous_multiplier, mut product) = (0.0, 0.0f64, 1.0);
     for (done, at) in ascending.into_iter().enumerate() {
-        let left = (load_factors.len() - done) as f64;
+        let remaining = (load_factors.len() - done) as f64;
         let share = f64::from(load_factors[at]) / total;
-        let power = left * (share - previous_share) / product + previous_multiplier.powf(left);
-        let multiplier = power.powf(1.0 / left);
+        let power =
+            remaining * (share - previous_share) / product + previous_multiplier.powf(remaining);
+        let multiplier = power.powf(1.0 / remaining);
         multipliers[at] = multiplier;
         (previous_share, previous_multiplier, product) = (share, multiplier, product * multiplier);
     }

@@ -150,9 +150,9 @@ impl MembershipTable {
             "1" => true,
             _ => return Err(TableError::Field { line: 2, field: "ArrayEnabled" }),
         };
-        let config_id = number(3, "ConfigID", header_field(3, "ConfigID")?)?;
+        let config_id = parse_number(3, "ConfigID", header_field(3, "ConfigID")?)?;
         let array_name = header_field(4, "ArrayName")?.to_owned();
-        let list_ttl_s = number(5, "ListTTL", header_field(5, "ListTTL")?)?;
+        let list_ttl_s = parse_number(5, "ListTTL", header_field(5, "ListTTL")?)?;
         match lines.next() {
             Some((_, "")) => {}
             Some((line, _)) => {
@@ -166,7 +166,7 @@ impl MembershipTable {
             if members.len() == MEMBERS_MAX {
                 return Err(TableError::TooManyMembers);
             }
-            members.push(member(line, text)?);
+            members.push(parse_member(line, text)?);
         }
         Ok(MembershipTable { enabled, config_id, array_name, list_ttl_s, members })
     }
@@ -191,7 +191,7 @@ impl MembershipTable {
             self.list_ttl_s
         );
         for member in &self.members {
-            for (field, word) in member.words() {
+            for (field, word) in member.text_fields() {
                 if word.is_empty() || word.contains(char::is_whitespace) {
                     return Err(TableError::Unwritable(field));
                 }
@@ -200,7 +200,7 @@ impl MembershipTable {
                 return Err(TableError::Unwritable("load factor"));
             }
             let TableMember { name, address, port, table_url, agent, state_time_s, .. } = member;
-            let (up, load, cache) = (state(member.up), member.load_factor, member.cache_mb);
+            let (up, load, cache) = (state_text(member.up), member.load_factor, member.cache_mb);
             text += &format!(
                 "{name} {address} {port} {table_url} {agent} {state_time_s} {up} {load} {cache}\r\n"
             );
@@ -221,7 +221,7 @@ impl MembershipTable {
 }
 
 impl TableMember {
-    fn words(&self) -> [(&'static str, &str); 4] {
+    fn text_fields(&self) -> [(&'static str, &str); 4] {
         [
             ("name", &self.name),
             ("address", &self.address),
@@ -231,7 +231,7 @@ impl TableMember {
     }
 }
 
-fn member(line: usize, text: &str) -> Result<TableMember, TableError> {
+fn parse_member(line: usize, text: &str) -> Result<TableMember, TableError> {
     let mut fields = text.split(' ');
     let mut next = |field: &'static str| -> Result<&str, TableError> {
         let word = fields.next().unwrap_or_default();
@@ -241,17 +241,17 @@ fn member(line: usize, text: &str) -> Result<TableMember, TableError> {
     let member = TableMember {
         name: next("name")?.to_owned(),
         address: next("address")?.to_owned(),
-        port: number(line, "port", next("port")?)?,
+        port: parse_number(line, "port", next("port")?)?,
         table_url: next("table URL")?.to_owned(),
         agent: next("agent")?.to_owned(),
-        state_time_s: number(line, "state time", next("state time")?)?,
+        state_time_s: parse_number(line, "state time", next("state time")?)?,
         up: match next("state")? {
             "UP" => true,
             "DOWN" => false,
             _ => return Err(TableError::Field { line, field: "state" }),
         },
-        load_factor: number(line, "load factor", next("load factor")?)?,
-        cache_mb: number(line, "cache size", next("cache size")?)?,
+        load_factor: parse_number(line, "load factor", next("load factor")?)?,
+        cache_mb: parse_number(line, "cache size", next("cache size")?)?,
     };
     if member.load_factor == 0 {
         return Err(TableError::Field { line, field: "load factor" });
@@ -262,7 +262,7 @@ fn member(line: usize, text: &str) -> Result<TableMember, TableError> {
     }
 }
 
-fn number<T: std::str::FromStr>(
+fn parse_number<T: std::str::FromStr>(
     line: usize,
     field: &'static str,
     text: &str,
@@ -273,6 +273,6 @@ fn number<T: std::str::FromStr>(
     parsed.ok_or(TableError::Field { line, field })
 }
 
-fn state(up: bool) -> &'static str {
+fn state_text(up: bool) -> &'static str {
     if up { "UP" } else { "DOWN" }
 }

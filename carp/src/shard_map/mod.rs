@@ -4,9 +4,10 @@
 //! A [`ShardMap`] is always valid: its members have different names, at least one is active, and
 //! each slot has an owner among them. A change is first planned (`plan`). If slots hold no data,
 //! as in a cache, `apply_plan` gives them to their new owners at once. Otherwise `start_plan` only
-//! sets the *target* of each slot, and the owners change as the data arrives ([`crate::moves`]).
-//! Each change increments the epoch. A copy of the map is a hint: each cluster decides for itself
-//! which slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the map as JSON.
+//! sets the *target* (planned owner) of each slot, and the owners change as the data arrives
+//! ([`crate::moves`]). Each change increments the epoch. A copy of the map is a hint: each cluster
+//! decides for itself which slots it serves ([`crate::ownership`]). [`crate::json`] reads and
+//! writes the map as JSON.
 
 mod targets;
 
@@ -106,7 +107,8 @@ impl MemberState {
     }
 }
 
-/// A cluster as a member of the shard map. The fields can be set freely; the map validates them.
+/// A cluster as a member of the shard map. The fields are public, so they are not validated until
+/// the member is added to a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its stable name.
@@ -232,7 +234,7 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// The default of [`ShardMap::ttl_s`].
+    /// The default of [`ShardMap::ttl_s`], in seconds.
     pub const TTL_S: u32 = 60;
 
     /// A new map with one member, which owns every slot. It has 16,384 slots, seed 0 and epoch 1.
@@ -548,13 +550,13 @@ fn check_members(members: &[Member]) -> Result<(), ShardMapError> {
 /// Whether `name` is a valid name. The allowed characters need no escaping in a text table, an HTTP
 /// header or a path.
 fn is_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(fits)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 pub(crate) fn is_url(url: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
-    (1..=URL_BYTES_MAX).contains(&url.len()) && url.bytes().all(fits)
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
+    (1..=URL_BYTES_MAX).contains(&url.len()) && url.bytes().all(is_allowed)
 }
 
 /// The first 40 characters of untrusted text, escaped for an error message.

@@ -1,5 +1,6 @@
-//! The moves that a shard map plans: each slot has a target, and moves if the target is not its
-//! owner. The map changes the owner only after the target has reported that it serves the slot.
+//! The moves that a shard map plans. Each slot has a *target*, the member that should own it. The
+//! slot has to move if its target is not its owner. The map changes the owner only after the target
+//! has reported that it serves the slot.
 
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +90,7 @@ impl ShardMap {
     pub fn set_pace(&mut self, pace: Pace) {
         if self.pace != pace {
             self.pace = pace;
-            self.next_epoch();
+            self.increment_epoch();
         }
     }
 
@@ -98,7 +99,7 @@ impl ShardMap {
     pub fn cancel_moves(&mut self) {
         if self.slot_owners != self.slot_targets {
             self.set_targets(self.slot_owners.clone());
-            self.next_epoch();
+            self.increment_epoch();
         }
     }
 
@@ -117,7 +118,7 @@ impl ShardMap {
             }
         }
         if has_changed {
-            self.next_epoch();
+            self.increment_epoch();
         }
         has_changed
     }
@@ -142,14 +143,15 @@ impl ShardMap {
         let renumber = |at: u16| if lost < at { at - 1 } else { at };
         for (at, (kept, target)) in kept.iter().zip(&targets).enumerate() {
             if self.slot_owners[at] == lost {
-                // Skip one slot epoch: the lost member may have used it to release the slot.
+                // Add 2, not 1: the lost member may already have used the next slot epoch to
+                // release the slot.
                 self.slot_epochs[at] = self.slot_epochs[at].saturating_add(2);
             }
             self.slot_owners[at] = renumber(kept.unwrap_or(*target));
         }
         self.members.remove(usize::from(lost));
         self.set_targets(targets.into_iter().map(renumber).collect());
-        self.next_epoch();
+        self.increment_epoch();
         Ok(())
     }
 
@@ -190,8 +192,9 @@ impl ShardMap {
         self.members.iter().position(|member| member.id == *id).map(|at| at as u16)
     }
 
-    /// Saturates at the maximum. The changed map then keeps its epoch, so every cluster refuses it.
-    fn next_epoch(&mut self) {
+    /// Increments the epoch, unless it is at its maximum. In that case the changed map keeps its
+    /// old epoch, so every cluster refuses it.
+    fn increment_epoch(&mut self) {
         self.epoch.0 = self.epoch.0.saturating_add(1);
     }
 }

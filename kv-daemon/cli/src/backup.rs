@@ -20,7 +20,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if let Some(BackupCommand::Verify { file }) = args.command {
-        return print(session, &file, &check(&file)?);
+        return print(session, &file, &verify_file(&file)?);
     }
     let file = args.file.ok_or_else(|| CliError::usage("name a file, or - for standard output"))?;
     if args.every.is_some_and(|every| every < INTERVAL_MIN) {
@@ -37,8 +37,8 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     }
     let clusters = clusters(session).await;
     // Write directly to a device or a pipe, instead of renaming a temporary file over it.
-    let is_special = existing.is_some_and(|it| !it.is_file() && !it.is_dir());
-    if 1 < clusters.len() && (is_special || file.as_os_str() == "-") {
+    let is_device_or_pipe = existing.is_some_and(|it| !it.is_file() && !it.is_dir());
+    if 1 < clusters.len() && (is_device_or_pipe || file.as_os_str() == "-") {
         let count = clusters.len();
         return Err(CliError::usage(format!(
             "there are {count} clusters, and each gets a backup of its own: name a file"
@@ -52,7 +52,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         }
         return Ok(out.flush()?);
     }
-    if is_special {
+    if is_device_or_pipe {
         let failed = |error| CliError::file(&file, error);
         let mut out = File::options().write(true).open(&file).map_err(failed)?;
         let mut backup = session.client.backup().await?;
@@ -79,7 +79,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
             let name = cluster.name.as_ref().filter(|_| 1 < clusters.len());
             let dir = name.map_or_else(|| file.clone(), |name| file.join(name));
             // Keep going after an error: the next backup may succeed.
-            if let Err(error) = write_into(session, cluster, &dir, args.keep.into()).await {
+            if let Err(error) = write_periodic(session, cluster, &dir, args.keep.into()).await {
                 error.print();
             }
         }
@@ -88,7 +88,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
 }
 
 /// Adds a backup to a directory, and removes the oldest ones.
-async fn write_into(
+async fn write_periodic(
     session: &Session,
     cluster: &Cluster,
     dir: &Path,
@@ -130,7 +130,7 @@ async fn write(
         }
         session.show_progress("");
         file.sync_all().map_err(failed)?;
-        let verified = check(&unfinished)?;
+        let verified = verify_file(&unfinished)?;
         rename_durably(&unfinished, path).map_err(failed)?;
         Ok(verified)
     };
@@ -148,7 +148,7 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn check(path: &Path) -> Result<VerifiedBackup, CliError> {
+fn verify_file(path: &Path) -> Result<VerifiedBackup, CliError> {
     let file = File::open(path).map_err(|error| CliError::file(path, error))?;
     verify(BufReader::new(file)).map_err(|error| CliError::file(path, error))
 }
@@ -166,7 +166,7 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether the file is named `TIME-REVISION.backup`, like the files that [`write_into`] creates.
+/// Whether the file is named `TIME-REVISION.backup`, like those that [`write_periodic`] creates.
 /// `remove_old` leaves all other files alone.
 fn is_periodic_backup(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use kv_client::Error;
 
-/// Any error without a code of its own.
+/// Any error that has no more specific exit code.
 pub const FAILURE: u8 = 1;
 /// The command line is invalid. The same code as clap uses.
 pub const USAGE: u8 = 2;
@@ -39,7 +39,7 @@ impl CliError {
         CliError { code, message: message.into() }
     }
 
-    /// An error without a code of its own.
+    /// An error with the generic exit code `FAILURE`.
     pub fn other(message: impl Into<String>) -> CliError {
         CliError::new(FAILURE, message)
     }

@@ -56,12 +56,12 @@ use recover::ReadStoppedCluster;
 use serve::ParentEnded;
 use session::Session;
 
-/// Runs the server with these arguments, until it is asked to stop or `ParentEnded` completes.
-/// Returns the exit code.
+/// A function that runs the server with the given arguments, until it is asked to stop or
+/// `ParentEnded` completes. Returns the exit code.
 pub type Serve = fn(Vec<OsString>, ParentEnded) -> u8;
 
-/// Prints the contents of a data directory. The second path is the key file, if the directory is
-/// encrypted. The error is a message for the user.
+/// A function that prints the contents of a data directory. The second path is the key file, if the
+/// directory is encrypted. The error is a message for the user.
 pub type ShowDirectory = fn(&Path, Option<&Path>, &mut dyn io::Write) -> Result<(), String>;
 
 /// Server functions that some commands need. The caller passes them in, because the server crate
@@ -85,8 +85,8 @@ pub fn main(server: Server) -> ExitCode {
     // `kv serve` is handled before anything else is parsed, because it takes the flags of the
     // server.
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    let own = arguments.split_off(arguments.len().min(1));
-    arguments.extend(aliases::translate(own));
+    let without_program = arguments.split_off(arguments.len().min(1));
+    arguments.extend(aliases::translate(without_program));
     if let Some(code) = serve::run_if_requested(&arguments, server.serve) {
         // `exit` does not wait for other threads, which may be blocked by a disk that hangs.
         std::process::exit(i32::from(code));

@@ -27,8 +27,8 @@ use crate::args::LockArgs;
 use crate::exit::{CONDITION, CliError, INTERRUPTED, UNKNOWN};
 use crate::session::Session;
 
-/// This process's place in the queue for a lock.
-struct Place {
+/// This process's entry in the queue for a lock.
+struct QueueEntry {
     client: Client,
     /// The common prefix of all keys in the queue.
     prefix: String,
@@ -60,10 +60,10 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         settings.timeout = (args.ttl / 8).min(settings.timeout);
         let renewing = Client::new(settings);
         let has_key = Cell::new(false);
-        let lost = renew(&renewing, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
+        let lost = renew_until_lost(&renewing, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
         tokio::pin!(lost);
         match wait_for_lock(session, &args, &prefix, lease, &has_key, lost.as_mut()).await {
-            Ok(place) => run(&args, &place, lost).await,
+            Ok(entry) => run(&args, &entry, lost).await,
             Err(error) => Err(error),
         }
     };
@@ -84,23 +84,24 @@ fn key_of(prefix: &str, lease: u64) -> String {
     format!("{prefix}{lease:016x}")
 }
 
-/// Keeps renewing a lease. Returns when renewals have failed for so long that the lease may expire
-/// soon, or when somebody has deleted the lease or the lock's key.
-async fn renew(
+/// Keeps renewing a lease. `key` selects the cluster that holds the lease, and `has_key` tells
+/// whether the lock's key has been created yet. Returns when renewals have failed for so long that
+/// the lease may expire soon, or when somebody has deleted the lease or the lock's key.
+async fn renew_until_lost(
     client: &Client,
     key: &[u8],
     lease: u64,
     ttl: Duration,
-    mut renewed: Instant,
+    mut renewed_at: Instant,
     has_key: &Cell<bool>,
 ) {
     loop {
-        sleep_until(renewed + ttl / 3).await;
-        let last_chance = renewed + ttl * 2 / 3;
+        sleep_until(renewed_at + ttl / 3).await;
+        let last_chance = renewed_at + ttl * 2 / 3;
         let (begin, had_key) = (Instant::now(), has_key.get());
         match timeout_at(last_chance, client.renew_lease(key, lease)).await {
             Ok(Ok(info)) if had_key && info.key_count == 0 => return,
-            Ok(Ok(_)) => renewed = begin,
+            Ok(Ok(_)) => renewed_at = begin,
             Ok(Err(Error::InvalidRequest(_))) | Err(_) => return,
             Ok(Err(_)) => sleep(ttl / 30).await,
         }
@@ -116,7 +117,7 @@ async fn wait_for_lock(
     lease: u64,
     has_key: &Cell<bool>,
     lost: impl Future<Output = ()>,
-) -> Result<Place, CliError> {
+) -> Result<QueueEntry, CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let wait = async {
@@ -127,11 +128,11 @@ async fn wait_for_lock(
         let put = session.client.put(key.as_bytes(), value, options).await?;
         has_key.set(true);
         let client = session.client.clone();
-        let place = Place { client, prefix: prefix.to_owned(), key, revision: put.revision };
-        let is_free = place.key_ahead().await?.is_none();
-        let waited = async { if is_free { Ok(()) } else { place.wait().await } };
+        let entry = QueueEntry { client, prefix: prefix.to_owned(), key, revision: put.revision };
+        let is_free = entry.key_ahead().await?.is_none();
+        let waited = async { if is_free { Ok(()) } else { entry.wait().await } };
         match timeout(args.wait.unwrap_or(Duration::MAX), waited).await {
-            Ok(waited) => waited.map(|()| place),
+            Ok(waited) => waited.map(|()| entry),
             Err(_) => {
                 let what = format!("somebody else holds the lock `{}`", args.name);
                 Err(CliError::new(CONDITION, what))
@@ -139,14 +140,14 @@ async fn wait_for_lock(
         }
     };
     tokio::select! {
-        place = wait => place,
+        entry = wait => entry,
         () = lost => Err(lost_error(args)),
         _ = interrupt.recv() => Err(CliError::new(INTERRUPTED, "")),
         _ = terminate.recv() => Err(CliError::new(INTERRUPTED, "")),
     }
 }
 
-impl Place {
+impl QueueEntry {
     /// Waits until no older key is left.
     async fn wait(&self) -> Result<(), CliError> {
         while let Some(before) = self.key_ahead().await? {
@@ -203,11 +204,11 @@ impl Place {
     }
 }
 
-/// Runs the command until it exits, and returns a nonzero exit code as an error. Stops the command
-/// if the lock is lost.
+/// Runs the command until it exits. A nonzero exit code becomes an error. Stops the command if the
+/// lock is lost.
 async fn run(
     args: &LockArgs,
-    place: &Place,
+    entry: &QueueEntry,
     mut lost: impl Future<Output = ()> + Unpin,
 ) -> Result<(), CliError> {
     // Catch and ignore Ctrl-C: the terminal sends it to the command too, and we must hold the lock
@@ -217,8 +218,8 @@ async fn run(
     let (program, arguments) = args.command.split_first().expect("clap requires a command");
     let mut command = Command::new(program);
     command.args(arguments);
-    command.env("KV_LOCK", &args.name).env("KV_LOCK_KEY", &place.key);
-    command.env("KV_FENCE", place.revision.to_string());
+    command.env("KV_LOCK", &args.name).env("KV_LOCK_KEY", &entry.key);
+    command.env("KV_FENCE", entry.revision.to_string());
     let mut child = command
         .kill_on_drop(true)
         .spawn()

@@ -16,15 +16,15 @@ pub async fn run(session: &Session, command: MemberCommand) -> Result<(), CliErr
     match command {
         MemberCommand::List => list(session).await,
         MemberCommand::Add { name, address, learner } => {
-            let member = client.add_member(&name, &address, !learner).await.map_err(failed)?;
+            let member = client.add_member(&name, &address, !learner).await.map_err(membership_error)?;
             report_role(session, &name, &member, learner)
         }
         MemberCommand::Promote { name } => {
-            let member = client.promote_member(&name).await.map_err(failed)?;
+            let member = client.promote_member(&name).await.map_err(membership_error)?;
             report_role(session, &name, &member, false)
         }
         MemberCommand::Remove { name } => {
-            match client.remove_member(&name).await.map_err(failed)? {
+            match client.remove_member(&name).await.map_err(membership_error)? {
                 true => {
                     session.note(format!("removed {name}"));
                     Ok(())
@@ -94,7 +94,7 @@ async fn list(session: &Session) -> Result<(), CliError> {
 
 /// Converts the error of a membership change. An unknown outcome gets its own message, because the
 /// default message tells the user to read a key.
-fn failed(error: Error) -> CliError {
+fn membership_error(error: Error) -> CliError {
     match error {
         Error::OutcomeUnknown(why) => CliError::new(
             UNKNOWN,

@@ -28,7 +28,8 @@ impl Table {
         self.rows.push(fields);
     }
 
-    /// Writes the table as columns, or as plain lines (also for [`Format::Json`]).
+    /// Writes the table as aligned columns or as plain lines. [`Format::Json`] gives plain lines
+    /// too.
     pub fn show(&self, format: Format, out: &mut impl Write) -> io::Result<()> {
         match format {
             Format::Plain | Format::Json => self.write_plain(out),

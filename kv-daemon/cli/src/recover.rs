@@ -45,17 +45,17 @@ pub trait StoppedCluster {
 pub struct Directory {
     /// The path, as given on the command line.
     pub path: PathBuf,
-    /// The name of its node.
+    /// The name of the node that used the directory.
     pub node: String,
-    /// The id of its node.
+    /// The id of that node.
     pub node_id: String,
-    /// The id of its cluster.
+    /// The id of the node's cluster.
     pub cluster: String,
-    /// The last entry of its log: `index@term`.
+    /// The last entry of the log: `index@term`.
     pub last_entry: String,
-    /// The last entry that its newest snapshot covers.
+    /// The last entry that the newest snapshot covers.
     pub snapshot: Option<String>,
-    /// How many keys it has.
+    /// The number of keys in the directory.
     pub keys: u64,
     /// Name and address of each member of the cluster.
     pub members: Vec<String>,
@@ -80,12 +80,12 @@ pub async fn run(
     let cluster = read(&args.dirs, args.key.path()).map_err(CliError::other)?;
     print_directories(session, &*cluster)?;
     let best = cluster.best();
-    session.note(reason(cluster.directories(), best));
+    session.note(explain_choice(cluster.directories(), best));
     cluster.check_nobody_runs(&args.ignore).await.map_err(CliError::other)?;
 
     let to = match args.to {
         Some(to) => to,
-        None => beside(&best.path)?,
+        None => default_new_dir(&best.path)?,
     };
     let (from, to_shown) = (best.path.display(), to.display());
     if !args.yes {
@@ -137,7 +137,7 @@ fn print_directories(session: &Session, cluster: &dyn StoppedCluster) -> Result<
 }
 
 /// Explains to the user why `best` was chosen.
-fn reason(all: &[Directory], best: &Directory) -> String {
+fn explain_choice(all: &[Directory], best: &Directory) -> String {
     let (path, last) = (best.path.display(), &best.last_entry);
     let others = all.iter().filter(|other| other.path != best.path);
     let others: Vec<String> =
@@ -153,7 +153,7 @@ fn reason(all: &[Directory], best: &Directory) -> String {
 }
 
 /// The default for the new directory: `data/node1.recovered` for `data/node1`.
-fn beside(dir: &Path) -> Result<PathBuf, CliError> {
+fn default_new_dir(dir: &Path) -> Result<PathBuf, CliError> {
     let name =
         dir.file_name().ok_or_else(|| CliError::usage("name the new directory with --to"))?;
     let mut name = name.to_owned();
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn the_new_directory_is_beside_the_old_one() {
-        assert_eq!(beside(Path::new("data/node1/")).unwrap(), Path::new("data/node1.recovered"));
-        assert_eq!(beside(Path::new("node1")).unwrap(), Path::new("node1.recovered"));
-        assert!(beside(Path::new("..")).is_err());
+        assert_eq!(default_new_dir(Path::new("data/node1/")).unwrap(), Path::new("data/node1.recovered"));
+        assert_eq!(default_new_dir(Path::new("node1")).unwrap(), Path::new("node1.recovered"));
+        assert!(default_new_dir(Path::new("..")).is_err());
     }
 }

@@ -57,7 +57,7 @@ impl Svg {
     /// A filled rectangle with slightly rounded corners.
     pub fn rect(&mut self, class: &str, x: f64, y: f64, width: f64, height: f64) {
         let radius = 2.0f64.min(width / 4.0);
-        self.put(format_args!(
+        self.add(format_args!(
             r#"<rect class="{class}" x="{}" y="{}" width="{}" height="{}" rx="{}"/>"#,
             Rounded(x),
             Rounded(y),
@@ -75,7 +75,7 @@ impl Svg {
         };
         let path: String = corners.iter().map(square).collect();
         let opacity = Rounded(opacity);
-        self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
+        self.add(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{path}"/>"#));
     }
 
     /// Draws cells of a grid. `cells` holds (column, row) pairs, sorted by row. Each cell is drawn
@@ -101,7 +101,7 @@ impl Svg {
         let (x, y) = (Rounded(corner.0), Rounded(corner.1));
         let place = format!(r#"transform="translate({x} {y}) scale({side})""#);
         let stroke = format!(r#"stroke="currentColor" stroke-width="{thickness}""#);
-        self.put(format_args!(r#"<path class="{class}" {place} {stroke} d="{path}"/>"#));
+        self.add(format_args!(r#"<path class="{class}" {place} {stroke} d="{path}"/>"#));
     }
 
     /// A curved band from left to right, given by the upper corners of its ends.
@@ -117,18 +117,18 @@ impl Svg {
         let [a, b, c, d] = [from.1, to.1, to.1 + height, from.1 + height].map(Rounded);
         let upper = format!("M{left} {a}C{middle} {a} {middle} {b} {right} {b}");
         let lower = format!("V{c}C{middle} {c} {middle} {d} {left} {d}z");
-        self.put(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{upper}{lower}"/>"#));
+        self.add(format_args!(r#"<path class="{class}" opacity="{opacity}" d="{upper}{lower}"/>"#));
     }
 
     /// A small filled circle.
     pub fn dot(&mut self, class: &str, x: f64, y: f64) {
         let (x, y) = (Rounded(x), Rounded(y));
-        self.put(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
+        self.add(format_args!(r#"<circle class="{class}" cx="{x}" cy="{y}" r="3.5"/>"#));
     }
 
     /// A straight line.
     pub fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
-        self.put(format_args!(
+        self.add(format_args!(
             r#"<line class="{class}" x1="{}" y1="{}" x2="{}" y2="{}"/>"#,
             Rounded(from.0),
             Rounded(from.1),
@@ -143,7 +143,7 @@ impl Svg {
             format!("{}{} {}", if number == 0 { 'M' } else { 'L' }, Rounded(*x), Rounded(*y))
         };
         let path: String = points.iter().enumerate().map(step).collect();
-        self.put(format_args!(r#"<path class="{class}" d="{path}"/>"#));
+        self.add(format_args!(r#"<path class="{class}" d="{path}"/>"#));
     }
 
     /// A text with its baseline at `y`.
@@ -155,7 +155,7 @@ impl Svg {
         };
         let text = escaped(&text.to_string());
         let (x, y) = (Rounded(x), Rounded(y));
-        self.put(format_args!(r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#, class.trim()));
+        self.add(format_args!(r#"<text class="{}" x="{x}" y="{y}">{text}</text>"#, class.trim()));
     }
 
     /// The text of the SVG file.
@@ -170,12 +170,13 @@ impl Svg {
         )
     }
 
-    fn put(&mut self, element: std::fmt::Arguments<'_>) {
+    fn add(&mut self, element: std::fmt::Arguments<'_>) {
         writeln!(self.body, "{element}").expect("writing to a String cannot fail");
     }
 }
 
-/// The distance between grid lines: 1, 2 or 5 times a power of ten, at least `min` and at least 1.
+/// Rounds `min` up to a good distance between grid lines: 1, 2 or 5 times a power of ten. The
+/// result is at least 1.
 pub fn round_step(min: f64) -> f64 {
     let power = 10f64.powf(min.max(1.0).log10().floor());
     let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| min <= factor * power);

@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of concurrent single-key reads or writes.
 const REQUESTS_AT_ONCE: usize = 64;
 
-const ONE_CLUSTER: &str = "the source has several clusters: use kv export and import";
+const SEVERAL_CLUSTERS_ERROR: &str = "the source has several clusters: use kv export and import";
 
 /// New values of keys; `None` deletes a key.
 type Batch = BTreeMap<Bytes, Option<Bytes>>;
@@ -146,7 +146,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the other servers belong to the same cluster"));
     }
-    // Candidates for deletion: keys in the target that are deleted if the source lacks them. With
+    // Keys that the next full copy deletes from the target if the source does not have them. With
     // `--delete`, the set starts as all of the target's keys with the prefix. After the first full
     // copy, it holds only copied keys, so the target's own keys are left alone.
     let mut copied = match args.delete {
@@ -160,7 +160,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         let mut to_delete = std::mem::take(&mut copied);
         while more {
             let page = listing.next(BATCH_KEYS_MAX as u32).await?;
-            let revision = page.revision.ok_or_else(|| CliError::usage(ONE_CLUSTER))?;
+            let revision = page.revision.ok_or_else(|| CliError::usage(SEVERAL_CLUSTERS_ERROR))?;
             from = from.or(Some(EventId { revision: revision + 1, number: 0 }));
             more = page.more;
             let items = page.items.into_iter().filter(|item| !is_lock(&item.key));
@@ -200,9 +200,10 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
                 Ok(Some(Err(error))) => return Err(error.into()),
                 Err(_) => {}
             }
-            // A cluster was added. The changes of several clusters arrive in no common order.
+            // Stop if the source has become sharded: changes from several clusters have no common
+            // order.
             if session.client.is_sharded().await {
-                return Err(CliError::usage(ONE_CLUSTER));
+                return Err(CliError::usage(SEVERAL_CLUSTERS_ERROR));
             }
             for (key, value) in &changes {
                 match value {

@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
             puts.push(calls_per_second(&channels, true).await?);
             gets.push(calls_per_second(&channels, false).await?);
-            events.push(event_ms(&channels[0]).await?);
+            events.push(median_event_latency_ms(&channels[0]).await?);
         }
     }
     for (server, result) in servers.iter().zip(results) {
@@ -77,7 +77,7 @@ async fn calls_per_second(channels: &[Channel], writes: bool) -> Result<f64, Sta
     Ok(calls as f64 / begin.elapsed().as_secs_f64())
 }
 
-async fn event_ms(channel: &Channel) -> Result<f64, Status> {
+async fn median_event_latency_ms(channel: &Channel) -> Result<f64, Status> {
     let key = Bytes::from("bench/watched");
     let create = WatchCreateRequest { key: key.clone(), ..Default::default() };
     let mut watch = channel.open("Watch/Watch").await?;

@@ -18,8 +18,8 @@ pub struct BackupStream {
 }
 
 impl Client {
-    /// Requests a backup of the cluster that the configured servers belong to. `kv_service::backup`
-    /// parses the bytes.
+    /// Requests a backup of the cluster that the configured servers belong to. The module
+    /// `kv_service::backup` can parse the downloaded bytes.
     ///
     /// # Errors
     /// [`Error::Denied`] without the token of an admin, and [`Error::Unavailable`] if no server

@@ -51,7 +51,7 @@ pub(super) fn classify(access: Access, result: Result<Reply, ExchangeError>) -> 
         return NextStep::Return(reply);
     }
     let Some(parsed) = parse_problem(&reply) else {
-        return classify_foreign(access, &reply);
+        return classify_non_kv_error(access, &reply);
     };
     let ParsedProblem { problem, outcome, current_revision, retry_after_ms } = parsed;
     if problem.kind == "no-key" {
@@ -90,7 +90,7 @@ fn temporary_error(access: Access, problem: Problem) -> Error {
 }
 
 /// Handles an error response that comes from a proxy or another program, not from a kv server.
-fn classify_foreign(access: Access, reply: &Reply) -> NextStep {
+fn classify_non_kv_error(access: Access, reply: &Reply) -> NextStep {
     let status = reply.status.as_u16();
     let problem = Problem { status, ..Problem::default() };
     match (status, access) {

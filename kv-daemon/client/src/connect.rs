@@ -73,7 +73,8 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
     }
 }
 
-/// Returns the first result of several attempts to connect to one address.
+/// Starts a new connection attempt every `ATTEMPT_INTERVAL`, and returns the result of the attempt
+/// that finishes first.
 async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     loop {

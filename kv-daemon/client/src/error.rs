@@ -1,5 +1,5 @@
-//! The errors of the client. The most important difference for a caller is whether a write was
-//! applied, was not applied, or may have been applied.
+//! The errors of the client. What matters most to a caller is whether a write was applied, was not
+//! applied, or may have been applied.
 
 use std::fmt;
 
@@ -42,7 +42,8 @@ pub enum Error {
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// The part of `type` after `urn:kv:`; empty if the answer is not from a kv server.
+    /// The part of the JSON field `type` after `urn:kv:`; empty if the answer is not from a kv
+    /// server.
     pub kind: String,
     /// What went wrong.
     pub title: String,

@@ -43,7 +43,8 @@ impl<T> FromFiles<T> {
     /// Reloads the value if a file has changed. Returns whether the value was reloaded.
     ///
     /// # Errors
-    /// `make` has failed. The old value stays in use until the files change again.
+    /// `make`, the function given to `read`, has failed. The old value stays in use until the files
+    /// change again.
     pub fn refresh(&self) -> Result<bool, String> {
         let now = stamps(&self.paths);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,5 @@
-//! The names of the headers that both sides of a connection use. `docs/http-api.md` describes them.
+//! The names of the HTTP headers that both clients and servers use. `docs/http-api.md` describes
+//! them.
 
 use hyper::header::HeaderName;
 use kv_service::request::EventId;
@@ -43,8 +44,8 @@ pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
     Some(revisions)
 }
 
-/// The position after the event that `Last-Event-ID` names. An id is `revision.number`; a bare
-/// `revision` stands for all events of that revision.
+/// Where a watch resumes: the position right after the event in `Last-Event-ID`. An event id has
+/// the form `revision.number`. A bare `revision` resumes after all events of that revision.
 pub fn position_after(last_event_id: &str) -> Option<EventId> {
     let EventId { revision, number } = match last_event_id.parse() {
         Ok(revision) => EventId { revision, number: u32::MAX },

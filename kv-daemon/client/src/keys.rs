@@ -107,7 +107,7 @@ impl Client {
     /// The value of `key` with its revisions; `None` if there is no such key.
     ///
     /// # Errors
-    /// Why the key could not be read.
+    /// The key could not be read.
     pub async fn get(&self, key: &[u8], level: ReadLevel) -> Result<Option<Record>, Error> {
         if self.uses_grpc() {
             return grpc::keys::get(self, key, level).await;
@@ -177,7 +177,8 @@ impl Client {
         }
     }
 
-    /// Deletes all keys with a prefix that are below `end`, in one atomic step per cluster.
+    /// Deletes all keys that begin with `prefix` and sort before `end`, in one atomic step per
+    /// cluster.
     async fn delete_before(&self, prefix: &[u8], end: Option<&[u8]>) -> Result<Deleted, Error> {
         let (first, cluster) = self.delete_range(prefix, end, self.is_sharded().await).await?;
         if cluster.is_none() {
@@ -218,7 +219,7 @@ impl Client {
     /// Reads and writes several keys atomically.
     ///
     /// # Errors
-    /// As [`Client::put`]. It is not an error if a compare does not hold.
+    /// As [`Client::put`]. A compare (a condition) that is false is not an error.
     pub async fn transaction(&self, command: &Command) -> Result<TransactionResult, Error> {
         let mut call = Call::new(Method::POST, "/txn");
         let json = transaction::to_json(command).ok_or_else(|| {
@@ -261,8 +262,8 @@ fn set_condition(call: &mut Call, precondition: Precondition) {
     }
 }
 
-/// Adds `consistency=stale&max_stale=`. Adds nothing for a linearizable read, which is the server's
-/// default.
+/// For a stale read, adds the query parameters `consistency=stale` and, if set, `max_stale`. Adds
+/// nothing for a linearizable read, which is the server's default.
 pub(super) fn push_level(target: &mut String, level: ReadLevel) {
     if let ReadLevel::Stale { max_stale } = level {
         push_param(target, "consistency", b"stale");

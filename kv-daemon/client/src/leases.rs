@@ -22,8 +22,8 @@ impl Client {
     ///
     /// If several clusters share a shard map, a lease belongs to the slot of `key`, and moves with
     /// that slot. Pass the same `key` to the other lease methods, and attach only keys with the
-    /// same `{tag}`: a lease with keys in other slots keeps those slots from moving. With a single
-    /// cluster, `key` may be empty.
+    /// same `{tag}`: if a lease has keys in other slots, those slots cannot move to another
+    /// cluster. With a single cluster, `key` may be empty.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -71,7 +71,7 @@ impl Client {
     /// The ids of all leases of the cluster that owns `key`.
     ///
     /// # Errors
-    /// Why the leases could not be listed.
+    /// The leases could not be listed.
     pub async fn leases(&self, key: &[u8]) -> Result<Vec<u64>, Error> {
         #[derive(Deserialize)]
         struct Page {

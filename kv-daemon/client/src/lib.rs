@@ -29,15 +29,16 @@
 //!   or if a server reports `not_applied`. With [`Settings::repeat_writes`], it is also retried if
 //!   it may have been applied: its `Idempotency-Key` lets the servers detect the duplicate and
 //!   apply the write only once.
-//! - Before the client asks all servers again, it waits, with exponential backoff and jitter.
+//! - After all servers have failed, the client waits before the next round, with exponential
+//!   backoff and jitter.
 //! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
 //!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
-//!   answer names a larger epoch, it fetches the newer map in the background. On status 421, which
-//!   names the owner of the key, the client corrects its copy of the map and asks that owner. An
-//!   outdated redirect means that the node is lagging, so the client asks the next node. So a
-//!   request follows its key while slots move. Without a map, all requests go to the configured
-//!   servers.
-//! - Servers are tried in the order given, starting with the one that answered last.
+//!   answer names a larger epoch, it fetches the newer map in the background. Status 421 is a
+//!   redirect that names the key's owner: the client corrects its copy of the map and asks that
+//!   owner. If the redirect is outdated, the node that sent it is lagging, and the client asks the
+//!   next node. In this way a request reaches its key even while slots (groups of keys) move
+//!   between clusters. Without a map, all requests go to the configured servers.
+//! - Servers are tried in the order given, starting with the one that answered most recently.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
 //! (attempts, timeout), `route_cache` (which servers), `pool` (one exchange, idle connections) and
@@ -89,7 +90,7 @@ use tls::ClientTls;
 /// The settings of a client.
 #[derive(Clone)]
 pub struct Settings {
-    /// Servers of one cluster, or of any clusters that share a shard map; at least one.
+    /// At least one server. All must belong to one cluster, or to clusters that share a shard map.
     pub servers: Vec<ServerUrl>,
     /// How long a request may take, including retries. Default: 5 s. With a smaller value, more
     /// requests fail with [`Error::Timeout`] or [`Error::OutcomeUnknown`] while a leader is
@@ -100,9 +101,9 @@ pub struct Settings {
     /// forward requests.
     pub use_shard_map: bool,
     /// Whether to repeat a write that may have been applied, so that [`Error::OutcomeUnknown`] is
-    /// rare. Default: false, because the cluster then keeps the answer to each write for ten
-    /// minutes. The cluster has room for the answers to about 300 writes per second. Writes beyond
-    /// that rate are sent only once, as without this setting.
+    /// rare. Default: false, because this setting makes the cluster keep the answer to each write
+    /// for ten minutes. The cluster has room for the answers to about 300 writes per second. Writes
+    /// beyond that rate are sent only once, as without this setting.
     pub repeat_writes: bool,
     /// The certificates for `https://` URLs. Default: those that this machine trusts.
     pub tls: Option<Arc<ClientTls>>,
@@ -110,7 +111,7 @@ pub struct Settings {
     pub token: Option<String>,
     /// Called after every exchange over HTTP.
     pub observer: Option<Observer>,
-    /// How keys are put, read, deleted and listed. All other requests use HTTP.
+    /// The protocol for putting, reading, deleting and listing keys. All other requests use HTTP.
     pub protocol: Protocol,
 }
 

@@ -28,8 +28,8 @@ pub struct ListOptions {
     pub keys_only: bool,
     /// How fresh each page has to be.
     pub level: ReadLevel,
-    /// Show all pages as they were at the revision of the first one. Has no effect if several
-    /// clusters share a shard map, because each has its own revisions.
+    /// Read all pages at the revision of the first page. Has no effect if several clusters share a
+    /// shard map, because each has its own revisions.
     pub same_revision: bool,
 }
 

@@ -102,7 +102,7 @@ pub struct Pool {
     tls: Option<Arc<ClientTls>>,
     /// Sent with every request.
     authorization: Option<HeaderValue>,
-    /// The connection that was used last is at the end.
+    /// The idle connections to each server. The most recently used one is last.
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
 }
 
@@ -121,7 +121,7 @@ impl Pool {
         Pool { tls, authorization, idle: Mutex::default() }
     }
 
-    /// Sends `call` to `server` and reads the response, until `deadline`.
+    /// Sends `call` to `server` and reads the response. Gives up at `deadline`.
     ///
     /// # Errors
     /// There is no response. The error says whether the server may have received the request.
@@ -136,7 +136,7 @@ impl Pool {
         let no_answer = || "no answer in time".to_owned();
         let mut request = Some(self.build_request(server, call).map_err(NothingSent)?);
         loop {
-            let idle = self.take(server);
+            let idle = self.take_idle(server);
             let is_new = idle.is_none();
             let sender = match idle {
                 Some(sender) => Ok(Ok(sender)),
@@ -182,7 +182,7 @@ impl Pool {
                 Ok(Err(error)) => return Err(MaybeSent(error.to_string())),
                 Err(_) => return Err(MaybeSent(no_answer())),
             };
-            self.keep(server, sender);
+            self.return_to_pool(server, sender);
             return Ok(Reply { status: head.status, headers: head.headers, body });
         }
     }
@@ -214,7 +214,7 @@ impl Pool {
 
     /// Takes the most recently used idle connection to `server`. Discards connections that were
     /// idle for too long or are known to be closed.
-    fn take(&self, server: &ServerUrl) -> Option<Sender> {
+    fn take_idle(&self, server: &ServerUrl) -> Option<Sender> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let list = idle.get_mut(server)?;
         while let Some(connection) = list.pop() {
@@ -225,7 +225,7 @@ impl Pool {
         None
     }
 
-    fn keep(&self, server: &ServerUrl, sender: Sender) {
+    fn return_to_pool(&self, server: &ServerUrl, sender: Sender) {
         if sender.is_closed() {
             return;
         }

@@ -70,9 +70,9 @@ impl Client {
                 }
                 NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
                 NextStep::Fail(error) => return Err(with_server(error)),
-                // A redirect is followed only if it names a newer owner of the slot, so redirects
-                // cannot loop. The answers stored for retries move with their slot, so the new
-                // owner recognizes a write that an earlier attempt has applied.
+                // A redirect is followed only if it is newer than what we know about the slot, so
+                // redirects cannot loop. Resending a write there is safe: the stored answers that
+                // detect duplicate writes move to the new owner together with their slot.
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
@@ -88,7 +88,8 @@ impl Client {
                     attempt = 0;
                     continue;
                 }
-                // The server does not know yet that the slot has moved to its cluster.
+                // An outdated redirect: the server does not know yet that its own cluster now owns
+                // the slot.
                 NextStep::Redirect { error, .. } => (None, error),
                 // The cluster has no room to store the answer for retries. Send the write without a
                 // retry key.
@@ -190,9 +191,10 @@ impl Client {
         }
     }
 
-    /// Asks the servers in turn for the shard map, until one sends it. If the client has never
-    /// heard of a map, it also stops at the first server that has none. Servers with an outdated
-    /// map are skipped. Returns `None` on success, and the last error if the search failed.
+    /// Asks the servers in turn for the shard map, until one sends it. If the client has seen no
+    /// sign that a map exists, it also stops at the first server that says it has none. Servers
+    /// with an outdated map are skipped. Returns `None` on success, and the last error if the
+    /// search failed.
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
@@ -300,8 +302,8 @@ fn error_to_report(error: Error, may_be_applied: bool) -> Error {
 }
 
 /// How long to wait before the servers are asked again: exponential backoff with jitter. The wait
-/// doubles each round, and a random part of up to one half is taken off, so that clients that
-/// failed together do not retry together.
+/// doubles each round. It is then shortened by a random 0 to 50 %, so that clients that failed
+/// together do not retry together.
 pub(super) fn backoff(round: u32, random: u64) -> Duration {
     let full = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
     let fraction = (random >> 11) as f64 / (1u64 << 53) as f64;

@@ -15,13 +15,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// While slots move, the map changes many times a second. This is the minimum interval between
 /// background fetches. In between, redirects correct single slots.
-const REFRESH_PAUSE: Duration = Duration::from_millis(200);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Servers that can all answer a request: those the client was given, or those of one cluster.
 #[derive(Debug)]
 pub(super) struct Servers {
     list: Vec<ServerUrl>,
-    /// The index of the server that answered last, which is asked first.
+    /// The index of the server that answered most recently. The next request tries it first.
     preferred: AtomicUsize,
 }
 
@@ -45,7 +45,7 @@ impl Servers {
         &self.list
     }
 
-    /// The index of the server to ask. Attempts are counted from 0.
+    /// The index of the server to use for this attempt. Attempt 0 uses the preferred server.
     pub(super) fn index(&self, attempt: usize) -> usize {
         (self.preferred.load(Ordering::Relaxed) + attempt) % self.list.len()
     }
@@ -60,8 +60,9 @@ impl Servers {
 pub(super) struct Route {
     /// Never empty.
     pub(super) servers: Arc<Servers>,
-    /// The value of `Carp-Epoch`. `None` if the owner's servers are not known: without this header,
-    /// any server forwards the request.
+    /// The value for the `Carp-Epoch` header. `None` if the client does not know the servers of the
+    /// key's owner. The header is then left out, which makes the receiving server forward the
+    /// request to the owner.
     pub(super) epoch: Option<Epoch>,
 }
 
@@ -88,15 +89,15 @@ pub(super) struct RouteCache {
 struct Cached {
     /// When a server last sent the map, or said that the map has not changed or does not exist.
     fetched_at: Option<Instant>,
-    /// When the map was last asked for and no server could send it.
+    /// When an attempt to fetch the map last failed at all servers.
     failed_at: Option<Instant>,
     router: Option<Router>,
-    /// The servers of each cluster that was asked so far.
+    /// The servers of each cluster that a request has been routed to so far.
     clusters: HashMap<MemberId, Arc<Servers>>,
     /// The servers the client was given, then those of every cluster in the map.
     all_servers: Option<Arc<Servers>>,
-    /// Whether a map has been created since we last asked for one. An epoch in an answer reveals
-    /// this.
+    /// Set when the client has no map, but an answer carries an epoch, which shows that a map
+    /// exists now.
     map_was_created: bool,
 }
 
@@ -122,7 +123,7 @@ impl RouteCache {
             (Some(_), None) => Freshness::Fresh,
             (Some(fetched), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
-                let age_max = if router.needs_refresh() { REFRESH_PAUSE.min(ttl) } else { ttl };
+                let age_max = if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
                 match age_max <= fetched.elapsed() {
                     true => Freshness::Stale,
                     false => Freshness::Fresh,
@@ -131,7 +132,7 @@ impl RouteCache {
         }
     }
 
-    /// The shard map as it was fetched.
+    /// The shard map as it was fetched, without the corrections from redirects.
     pub(super) fn shard_map(&self) -> Option<ShardMap> {
         self.read().router.as_ref().map(|router| router.shard_map().clone())
     }
@@ -162,7 +163,7 @@ impl RouteCache {
         Route { servers, epoch }
     }
 
-    /// Records the epoch that an answer names.
+    /// Records the shard map epoch from the `Carp-Epoch` header of an answer.
     pub(super) fn on_epoch(&self, epoch: Epoch) {
         // The epoch is nearly always the known one. Then a read lock is enough.
         let is_new = match &self.read().router {
@@ -184,7 +185,7 @@ impl RouteCache {
         let mut cached = self.write();
         let Some(router) = &mut cached.router else { return false };
         let is_new = router.on_redirect(moved);
-        // The redirect may list other URLs of the owner.
+        // Drop the owner's cached servers if the redirect lists different URLs.
         if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.are_at(&moved.urls)) {
             cached.clusters.remove(&moved.owner);
         }
@@ -205,7 +206,7 @@ impl RouteCache {
         cached.fetched_at = Some(Instant::now());
         cached.map_was_created = false;
         cached.failed_at = None;
-        let (all_servers, members) = (self.with_members(&map), map.members().to_vec());
+        let (all_servers, members) = (self.merge_servers(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
             Some(router) => router.update(map)?,
             none => {
@@ -214,7 +215,8 @@ impl RouteCache {
             }
         };
         if is_new {
-            // Keep the lists that have not changed, because they know which server answered last.
+            // Keep the server lists that have not changed, because they remember which server to
+            // try first.
             cached.clusters.retain(|id, servers| {
                 members.iter().any(|member| member.id == *id && servers.are_at(&member.urls))
             });
@@ -226,7 +228,7 @@ impl RouteCache {
     }
 
     /// The servers the client was given and those of every cluster in the map, without duplicates.
-    fn with_members(&self, map: &ShardMap) -> Servers {
+    fn merge_servers(&self, map: &ShardMap) -> Servers {
         let urls = map.members().iter().flat_map(|member| &member.urls);
         let members = urls.filter_map(|url| url.parse().ok());
         let mut seen = HashSet::new();
@@ -299,7 +301,7 @@ mod tests {
     }
 
     fn freshness_after_pause(routes: &RouteCache) -> Freshness {
-        routes.write().fetched_at = Some(Instant::now() - REFRESH_PAUSE);
+        routes.write().fetched_at = Some(Instant::now() - REFRESH_INTERVAL_MIN);
         routes.freshness()
     }
 

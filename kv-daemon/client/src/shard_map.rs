@@ -21,8 +21,8 @@ pub enum MapChange {
     /// Adds, drains or removes a member, or changes its weight. A new member must be an empty
     /// cluster that is running.
     Members(Change),
-    /// Removes a member that is lost for good. **Its keys are lost**: its slots go to the other
-    /// members without them. Refused while the member answers.
+    /// Removes a member that is lost for good. **Its keys are lost**: the other members take over
+    /// its slots, but the slots are empty. The change is refused if the member still answers.
     Forget(MemberId),
     /// Suspends the copying of slots.
     Pause,
@@ -39,7 +39,7 @@ pub enum MapChange {
 pub struct InstalledMap {
     /// The epoch of the map that the cluster uses now.
     pub epoch: u64,
-    /// Whether the map has changed; false if it was already in force.
+    /// Whether the map has changed; false if the cluster was already using this map.
     pub changed: bool,
 }
 
@@ -59,7 +59,7 @@ impl Client {
         parse_json(&self.request(None, Access::Read, call).await?)
     }
 
-    /// Changes the shard map. Returns when the change is decided; the slots move afterwards (see
+    /// Changes the shard map. Returns once the new map is committed; the slots move afterwards (see
     /// [`Client::moves`]).
     ///
     /// # Errors

@@ -25,7 +25,7 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// The settings of outgoing connections.
+/// The certificate files for outgoing connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
     /// A PEM file with the certificate authorities (CAs) that sign the certificates of servers;
@@ -44,7 +44,8 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the files. `protocol` is the ALPN protocol name, such as [`HTTP`].
+    /// Reads the files. `protocol` is the ALPN protocol name, such as [`HTTP`]. If `always` is set,
+    /// connections to `http://` URLs are encrypted too.
     ///
     /// # Errors
     /// A file cannot be read or is not valid.

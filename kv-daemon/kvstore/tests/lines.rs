@@ -1,5 +1,5 @@
-//! Checks that command lines written for other key-value stores work unchanged. The tests only
-//! replace each port with a free one.
+//! Checks that command lines written for other key-value stores work unchanged. Only the ports are
+//! replaced, with free ones.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Output, Stdio};

@@ -4,9 +4,11 @@
 //! 3.4) or a list of addresses. etcd ignores the value, and so does this server, but the h2 crate
 //! refuses a call unless the value is `host:port`.
 //!
-//! Each byte of the value becomes an `X`, so frames keep their lengths. The header's entry in the
-//! server's HPACK table (RFC 7541) is then no larger than in the client's table. So the server
-//! evicts no entry earlier than the client does, and the client's table indexes stay valid.
+//! Each byte of the value becomes an `X`, so frames keep their lengths. Header compression (HPACK,
+//! RFC 7541) still works. It relies on a table of recent headers, of which client and server each
+//! keep a copy. The overwritten header takes no more space in the server's table than the original
+//! does in the client's. So the server evicts no entry earlier than the client does, and the
+//! client's table indexes stay valid.
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
@@ -27,14 +29,15 @@ const HUFFMAN_X: u8 = 0xfc;
 pub struct AuthorityEraser {
     /// How many of the next bytes to pass through unchanged.
     to_skip: usize,
-    /// How many bytes of headers follow the skipped bytes. Then the next frame begins.
+    /// How many bytes of HPACK-encoded headers are left in this frame, after the bytes in
+    /// `to_skip`.
     header_bytes: usize,
     expected: Expected,
     /// The part of the next 9-byte frame header that has arrived so far.
     head: Vec<u8>,
 }
 
-/// What the next byte of the headers is.
+/// The state of the HPACK parser: what it expects the next byte to be.
 #[derive(Clone, Copy, Debug)]
 enum Expected {
     Header,
@@ -44,6 +47,7 @@ enum Expected {
     Bytes { text: Text, left: usize },
 }
 
+/// The string that is being parsed: a header's name or its value.
 #[derive(Clone, Copy, Debug)]
 enum Text {
     Name { is_authority: bool },

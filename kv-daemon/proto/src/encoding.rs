@@ -53,7 +53,7 @@ impl Encoding {
             Encoding::Grpc => {
                 out.put_u8(0);
                 out.put_u32(u32::try_from(length).expect("a message is smaller than 4 GiB"));
-                message.encode(&mut out).expect("a vector grows");
+                message.encode(&mut out).expect("encoding into a Vec cannot run out of space");
                 return out;
             }
             Encoding::Json => ("", ""),
@@ -74,7 +74,7 @@ impl Encoding {
             return serde_json::from_value(parse_json(&bytes)?).map_err(Status::invalid);
         }
         if TypeId::of::<T>() == TypeId::of::<TxnRequest>() {
-            count_operations(&bytes)?;
+            check_operation_count(&bytes)?;
         }
         T::decode(bytes).map_err(Status::invalid)
     }
@@ -134,8 +134,8 @@ fn remove_nulls(json: &mut Value) {
     }
 }
 
-/// Refuses an encoded transaction with more than [`OPERATIONS_MAX`] parts.
-fn count_operations(transaction: &[u8]) -> Result<(), Status> {
+/// Refuses an encoded transaction with more than [`OPERATIONS_MAX`] compares and operations.
+fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
     // The numbers of the fields in `etcd.proto`.
     const SUCCESS: u32 = 2;
     const FAILURE: u32 = 3;

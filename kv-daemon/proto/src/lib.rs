@@ -1,9 +1,9 @@
 //! The messages of etcd's API, version 3, without any IO. The server and the client share them.
 //!
-//! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from it.
-//! They are committed, so that a build needs no `protoc`. [`encoding`] turns them into bytes, for
-//! gRPC and as JSON, and [`status`] has the errors. [`authority`] corrects a header that many
-//! clients get wrong.
+//! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from that
+//! file. The generated code is checked in, so that a build needs no `protoc`. [`encoding`] encodes
+//! the messages for gRPC or as JSON, and [`status`] has the errors. [`authority`] corrects a header
+//! that many clients get wrong.
 
 pub mod authority;
 pub mod encoding;
@@ -17,8 +17,8 @@ mod generated {
 
 pub use generated::*;
 
-/// The version of etcd whose API this is. Clients choose features by it: Kubernetes requests watch
-/// progress only from version 3.5.13 or later.
+/// The version of etcd whose API this is. Clients use it to decide which features are available.
+/// For example, Kubernetes sends watch progress requests only to version 3.5.13 or later.
 pub const ETCD_VERSION: &str = "3.5.13";
 /// The etcd version reported for the cluster. Its patch level is always 0.
 pub const ETCD_CLUSTER_VERSION: &str = "3.5.0";

@@ -110,7 +110,7 @@ const fn fixed(code: Code, message: &'static str) -> Status {
 }
 
 impl Status {
-    /// An error for which etcd has no text.
+    /// An error with a custom message, for cases that have no standard etcd message.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Status {
         Status { code, message: message.into() }
     }

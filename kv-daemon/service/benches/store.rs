@@ -123,8 +123,8 @@ fn put_command(number: u64) -> Bytes {
     Command { then: vec![put], ..Command::default() }.encode()
 }
 
-/// Key `number` of a million, 16 bytes long. Consecutive numbers give keys that are far apart in
-/// key order.
+/// Maps `number` to one of a million keys of 16 bytes. Consecutive numbers give keys that are far
+/// apart in key order.
 fn key(number: u64) -> [u8; 16] {
     // The stride is coprime to `KEYS` (odd and not a multiple of five), so that a million numbers
     // give a million different keys.
@@ -158,17 +158,17 @@ impl Dir {
     fn write(&self, store: &SharedStore) {
         let member = Member { name: "node1".into(), address: "localhost:8001".into() };
         let membership = Membership::of_voters([(NodeId(1), member)]);
-        let mut writer = self.snapshots.writer(POSITION, &membership).expect("a good disk");
+        let mut writer = self.snapshots.writer(POSITION, &membership).expect("the disk works");
         let mut source = store.snapshot();
         while let Some(piece) = source.next_piece() {
-            writer.write_piece(&piece).expect("a good disk");
+            writer.write_piece(&piece).expect("the disk works");
         }
-        writer.finish().expect("a good disk");
+        writer.finish().expect("the disk works");
     }
 
     /// Verifies the snapshot file and restores a store from it, as a node does when it starts.
     fn read(&self) -> SharedStore {
-        self.snapshots.verify(POSITION).expect("a whole snapshot");
+        self.snapshots.verify(POSITION).expect("the snapshot is intact");
         let mut reader = self.snapshots.reader(POSITION).expect("a snapshot");
         let mut store = SharedStore::new();
         let mut step = Restore::Begin;

@@ -1,17 +1,21 @@
 //! A backup: the snapshot of a store as a file, with checksums.
 //!
+//! The file consists of:
+//!
 //! | bytes | field |
 //! |---|---|
 //! | 8 | `KVBACKUP` |
 //! | | a block with the [`BackupInfo`] as JSON |
 //! | | the snapshot of the store, in blocks |
 //! | | an empty block |
-//! | | a block with the XXH64 of the snapshot (8 bytes), and zeros that make the length of the file 32 modulo 512 |
+//! | | a block with the XXH64 of the snapshot (8 bytes), padded with zeros until the file length is 32 modulo 512, as `etcdctl` requires |
 //!
-//! | block | field |
+//! Each block consists of:
+//!
+//! | bytes | field |
 //! |---|---|
 //! | 4 | length of the content, at most 4 MiB |
-//! | 4 | CRC-32 of the position of the block in the file (8 bytes), the length and the content |
+//! | 4 | CRC-32 over the block's file offset (as 8 bytes), its length and its content |
 //! | n | content |
 //!
 //! Numbers are little-endian. The checksums show at which byte a block is damaged, missing or
@@ -34,13 +38,13 @@ use crate::store::snapshot::SnapshotEncoder;
 const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
-/// The format of a backup.
+/// The version of the backup format.
 const FORMAT: u32 = 3;
 
 /// What a backup contains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
-    /// The format of the file.
+    /// The version of the file format.
     pub format: u32,
     /// The id of the cluster.
     pub cluster: String,
@@ -50,9 +54,9 @@ pub struct BackupInfo {
     pub revision: u64,
     /// The number of keys.
     pub keys: u64,
-    /// The size of all keys and values.
+    /// The total size of all keys and values, in bytes.
     pub bytes: u64,
-    /// Index and term of a log entry at or after the last entry that the backup reflects.
+    /// Index and term of the last log entry that the backup includes, or of a later entry.
     pub last: (u64, u64),
 }
 
@@ -75,7 +79,8 @@ pub struct BackupError {
 }
 
 impl BackupInfo {
-    /// Describes this store. `last` is the last entry that it has applied, or a later one.
+    /// Describes this store. `last` is the last log entry that the store has applied, or a later
+    /// one.
     pub fn new(store: &Store, cluster: String, created: u64, last: LogPosition) -> BackupInfo {
         BackupInfo {
             format: FORMAT,

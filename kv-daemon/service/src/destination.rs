@@ -23,7 +23,7 @@ pub(crate) enum Destination {
         /// The URLs of its nodes; any of them will do.
         urls: Vec<String>,
     },
-    /// The key is in the last steps of a move: ask again in a moment.
+    /// The key is just being handed over between two clusters: try again in a moment.
     Moving,
     /// No cluster can serve the request, for this reason.
     Nowhere(Reason),
@@ -66,12 +66,14 @@ pub(crate) fn destination(
         SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
             return Destination::ThisCluster;
         }
-        // Wait first: the source may have released the slot already, and would send the request
-        // back. But do not wait for long: the source may have cancelled the move instead, and this
-        // cluster may be slow to learn that.
+        // This cluster has copied the slot, but does not serve it yet. Wait before forwarding: the
+        // source may have released the slot already, and would send the request back. But do not
+        // wait for long: the source may have cancelled the move instead, and this cluster may be
+        // slow to learn that.
         SlotState::Ready => !arrival.has_waited,
-        // If the request was forwarded, the sender knows that the slot was released, and this node
-        // is merely lagging.
+        // This node thinks that the slot is still being copied. If the request was forwarded here,
+        // the sender knows that the source has released the slot, so this node is merely lagging
+        // and should wait.
         SlotState::Importing => arrival.is_forwarded && !arrival.has_waited,
         SlotState::Released | SlotState::Dropping | SlotState::Elsewhere => false,
     };
@@ -109,8 +111,8 @@ fn key_of_transaction(
         Ok(()) => Ok(None),
         Err(WrongCluster::Frozen) => Ok(first_in(|state| state == SlotState::Frozen)),
         Err(WrongCluster::Elsewhere) => Ok(first_in(|state| !state.is_served())),
-        // The transaction may have been carried out before some of its keys moved. Then the owner
-        // of the first key has the answer.
+        // This may be a retry of a transaction that ran before some of its keys moved away. In that
+        // case the owner of the first key has the stored answer.
         Err(WrongCluster::SeveralClusters(_)) if has_retry_key && access == Access::Write => {
             Ok(first_in(|_| true))
         }

@@ -1,4 +1,5 @@
-//! The binary format of forwarded requests and their answers.
+//! The binary format of forwarded requests (left) and their answers (right). Each line gives a
+//! field's offset, name, type and size in bytes. `crc` covers all bytes after it.
 //!
 //! ```text
 //! request   0  len u32 4  number of bytes after `crc`   answer   0  len u32 4

@@ -1,4 +1,4 @@
-//! A range of keys in the order of their bytes.
+//! A range of keys, in lexicographic byte order.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

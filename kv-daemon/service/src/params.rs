@@ -78,7 +78,7 @@ impl<'a> Params<'a> {
         Ok(Params { left })
     }
 
-    /// The bytes of a parameter, if it is there.
+    /// Removes a parameter and returns its value as bytes, if the parameter is present.
     pub fn take(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
         if self.left.is_empty() {
             return None;
@@ -87,7 +87,7 @@ impl<'a> Params<'a> {
         Some(self.left.swap_remove(at).1)
     }
 
-    /// The text of a parameter, if it is there.
+    /// Removes a parameter and returns its value as text, if the parameter is present.
     pub fn take_text(&mut self, name: &str) -> Result<Option<String>, BadParam> {
         match self.take(name) {
             None => Ok(None),
@@ -97,7 +97,8 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// A switch: `?keys`, `?keys=true`, `?keys=1` are on; `false` and `0` are off.
+    /// Removes a boolean parameter and returns its value. `?keys`, `?keys=true`, `?keys=1` are on;
+    /// `false` and `0` are off.
     pub fn take_flag(&mut self, name: &str) -> Result<bool, BadParam> {
         match self.take(name).as_deref() {
             None | Some(b"false" | b"0") => Ok(false),

@@ -64,7 +64,8 @@ pub fn written_bytes(request: &Request) -> u64 {
     }
 }
 
-/// Whether a write needs more memory than before. A store that has reached its quota refuses it.
+/// Whether a write may make the store use more memory. Such a write is refused once the store has
+/// reached its quota.
 pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
     // A retry of an applied write only gets the stored answer, so it needs no memory.
     if request.retry_key().is_some_and(|key| store.with(|store| store.answers.contains(key))) {

@@ -27,7 +27,7 @@ pub(crate) fn varint_length(value: u64) -> usize {
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
     at: usize,
-    /// Where the field that was read last begins.
+    /// The offset of the most recently read field.
     field_at: usize,
     /// What the buffer contains, for error messages; for example "command".
     what: &'static str,

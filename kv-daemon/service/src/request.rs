@@ -20,10 +20,10 @@ use crate::sharding::{ShardAnswer, ShardRequest};
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
 
-/// The longest value any node can be set to allow, in bytes: 1 GiB.
+/// The upper bound on the size of a value, whatever a node's own limit is: 1 GiB.
 pub const VALUE_BYTES_MAX: u64 = 1 << 30;
 
-/// The longest retry key, in bytes. The shortest is 1.
+/// The longest retry key (idempotency key), in bytes. The shortest is 1.
 pub const RETRY_KEY_BYTES_MAX: usize = 128;
 
 /// The shortest and the longest time to live, in milliseconds: a second, and ten years of 365 days.
@@ -74,7 +74,7 @@ pub enum Request {
     Lease {
         /// What to do.
         action: LeaseAction,
-        /// The routing key, used if several clusters share a shard map. It can be any key owned by
+        /// Selects the cluster, if several clusters share a shard map. It can be any key owned by
         /// the cluster that holds the lease.
         key: Option<Bytes>,
         /// See [`Condition::retry_key`].
@@ -102,7 +102,7 @@ pub enum Request {
         /// The oldest revision to keep.
         revision: u64,
     },
-    /// A request of another cluster about the shard map or a move of slots.
+    /// A request from another cluster about the shard map or a move of slots.
     Shard(Box<ShardRequest>),
 }
 
@@ -365,7 +365,8 @@ pub enum Answer {
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionResult {
-    /// Whether all compares held, so that `then` was executed, and not `otherwise`.
+    /// Whether all compares (conditions) held. If so, the `then` branch was executed; if not, the
+    /// `otherwise` branch.
     pub succeeded: bool,
     /// The store's revision after the transaction.
     pub revision: u64,
@@ -397,8 +398,9 @@ pub enum OperationResult {
         /// Whether the key exists.
         found: bool,
     },
-    /// A nested transaction. Its results follow it in the same flat list. Nested lists would let
-    /// invalid bytes from another node overflow the stack during decoding.
+    /// A nested transaction. Its results follow it in the same flat list. The list is flat because
+    /// decoding nested lists is recursive, so a malformed message from another node could overflow
+    /// the stack.
     Transaction {
         /// Whether all its compares held.
         succeeded: bool,
@@ -559,10 +561,11 @@ pub enum Reason {
     },
     /// This node was removed from its cluster.
     Removed {
-        /// The URLs of the nodes that were members then.
+        /// The URLs of the other members at the time of the removal.
         others: Vec<String>,
     },
-    /// A transaction rewrites a key that does not exist.
+    /// A transaction has a `Rewrite` operation (an update of an existing key) for a key that does
+    /// not exist.
     NoKey,
     /// A transaction puts a key more than once.
     DuplicateKey {
@@ -666,9 +669,9 @@ impl Request {
         }
     }
 
-    /// Checks the limits that hold on every node. The error is the broken rule, as a sentence for
-    /// the client. [`Call`](crate::call::Call) also checks a transaction's command, and the size of
-    /// values (a per-node limit).
+    /// Checks the limits that are the same on every node. The error is a message for the client
+    /// that states the violated rule. [`Call`](crate::call::Call) also checks a transaction's
+    /// command, and the size of values (a per-node limit).
     pub fn validate(&self) -> Result<(), &'static str> {
         let valid = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
         if let Some(retry_key) = self.retry_key() {
@@ -700,7 +703,7 @@ impl Request {
 }
 
 impl ListQuery {
-    /// Checks the limits that hold on every node. The error is the broken rule.
+    /// Checks the limits that are the same on every node. The error states the violated rule.
     pub fn validate(&self) -> Result<(), &'static str> {
         match (1..=LIST_ITEMS_MAX).contains(&self.limit) {
             true => Ok(()),

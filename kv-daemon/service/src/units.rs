@@ -21,8 +21,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     scale(number, *nanos).map(Duration::from_nanos).ok_or_else(wrong)
 }
 
-/// Parses `4096`, `512B`, `64KiB`, `64MiB`, `1.5GiB`, and `64kB`, `64MB`, `1GB` as powers of 1000.
-/// The error is a sentence that quotes the text and gives a valid example.
+/// Parses a size such as `4096`, `512B`, `64KiB` or `1.5GiB`. The units `kB`, `MB` and `GB` are
+/// powers of 1000. The error is a sentence that quotes the text and gives a valid example.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 9] = [
         ("", 1),

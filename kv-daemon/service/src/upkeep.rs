@@ -7,14 +7,16 @@
 //! times exist only in the leader's memory (`LeaderMemory`). A new leader restarts all timers, so
 //! leases and answers may live longer than requested, but never shorter.
 //!
-//! Several nodes may believe that they lead. A renewed lease still does not end early:
+//! Several nodes may believe that they are the leader. Even then, a renewed lease does not end
+//! early, for these reasons:
 //!
 //! - A leader renews a lease only after a quorum has confirmed its leadership, so any later leader
 //!   starts its timer after the renewal.
 //! - A leader does not renew a lease for which it has proposed an `End` command. The `End` commands
 //!   of earlier leaders either precede this leader's first log entry or are lost.
 //! - An `End` command is ignored unless its log entry has the term in which the lease expired.
-//!   Between the expiry and the proposal, the leader may have lost and regained its leadership.
+//!   This is needed because, between the expiry and the proposal, the leader may have lost and
+//!   regained its leadership.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -31,7 +33,7 @@ use crate::store::leases::LeaseCommand;
 use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
 
-/// How long answers are kept for retries, at least.
+/// The minimum time for which the answer to a write is saved, so that a retry gets the same answer.
 pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// How long slots may be frozen (closed to writes) before their move is cancelled. Writes to the
@@ -39,8 +41,8 @@ pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 /// no move could finish between clusters with slow disks or a slow network.
 pub const FROZEN_MAX: Duration = Duration::from_secs(1);
 
-/// How many changes a compaction forgets at most, unless a single transaction has more: about a
-/// millisecond of work. The next call of `Upkeep::due` compacts further.
+/// The maximum number of changes that one compaction drops, unless a single transaction has more.
+/// Dropping them takes about a millisecond. The next call of `Upkeep::due` compacts further.
 const CHANGES_PER_COMPACTION: usize = 10_000;
 
 /// The maximum number of leases in one `End` command.
@@ -49,22 +51,23 @@ const LEASES_PER_END: usize = 5000;
 /// No more leases are added to an `End` command once its leases have this many keys in total.
 const KEYS_PER_END: u64 = 20_000;
 
-/// How many lease timers one call of `Upkeep::due` starts at most: about 20 ms of work. A new
-/// leader with more leases starts the remaining timers in later calls.
-const LEASES_PER_STEP: usize = 50_000;
+/// The maximum number of lease timers that one call of `Upkeep::due` starts. Starting them takes
+/// about 20 ms. A new leader with more leases starts the remaining timers in later calls.
+const TIMERS_PER_CALL: usize = 50_000;
 
 /// An `End` command that has not been applied after this time is proposed again.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many times the applied index is sampled during [`Upkeep::answers_kept_for`].
+/// How many times the applied index is sampled during [`Upkeep::answers_kept_for`]. The samples
+/// show which saved answers are old enough to be forgotten.
 const SAMPLES_PER_PERIOD: u32 = 10;
 
 /// Decides which maintenance commands are due. Every node has an `Upkeep`, because any node may
 /// become the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upkeep {
-    /// About how much memory the history may take, in bytes. With a larger history, clients can
-    /// continue their watches after a longer interruption.
+    /// About how much memory the history may take, in bytes. The larger the history, the longer a
+    /// client can be disconnected and still resume its watch.
     pub history_bytes_max: u64,
     /// How long answers are kept for retries.
     pub answers_kept_for: Duration,
@@ -77,18 +80,18 @@ pub struct Upkeep {
 pub(crate) struct LeaderMemory {
     /// The term in which the other fields were filled.
     term: Term,
-    /// The number of the newest lease whose timer `ended_leases` has started. The store numbers
-    /// leases in order of creation; a number is not the id that clients see.
+    /// The number of the newest lease for which `ended_leases` has started a timer. The store
+    /// numbers leases in order of creation; a number is not the id that clients see.
     last_timed_lease: u64,
     /// When each lease ends, by its number.
     ends: BTreeMap<u64, Time>,
     /// The entries of `ends`, ordered by time.
     by_time: BTreeSet<(Time, u64)>,
-    /// The leases whose end was proposed, and when.
+    /// For each lease whose `End` command was proposed: the time of the proposal, by lease number.
     proposed: BTreeMap<u64, Time>,
     /// Samples of the applied index, each with the time it was taken, oldest first.
     applied: VecDeque<(Time, Index)>,
-    /// The moves whose slots are frozen, and when this leader first saw that.
+    /// The moves whose slots are frozen, and when this leader first saw them frozen.
     frozen_since: BTreeMap<MoveId, Time>,
 }
 
@@ -148,13 +151,13 @@ impl LeaderMemory {
 
     /// The numbers of the leases for which an `End` command must be proposed now.
     fn ended_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
-        for (number, lease) in store.leases.after(self.last_timed_lease).take(LEASES_PER_STEP) {
+        for (number, lease) in store.leases.after(self.last_timed_lease).take(TIMERS_PER_CALL) {
             self.last_timed_lease = *number;
             self.set_end(*number, now + Duration::from_millis(lease.ttl_ms));
         }
         // A key with its own TTL gets a new lease on each write, and the old lease vanishes. Drop
         // the timers of vanished leases once they pile up.
-        if 2 * store.leases.len() + LEASES_PER_STEP < self.ends.len() {
+        if 2 * store.leases.len() + TIMERS_PER_CALL < self.ends.len() {
             self.ends.retain(|number, _| store.leases.get(*number).is_some());
             self.by_time.retain(|(_, number)| store.leases.get(*number).is_some());
         }
@@ -196,7 +199,7 @@ impl LeaderMemory {
     }
 
     /// Samples the applied index from time to time. Removes the samples that are at least
-    /// `kept_for` old, and returns the newest of those.
+    /// `kept_for` old, and returns the index in the newest removed sample.
     fn sample_applied(&mut self, now: Time, applied: Index, kept_for: Duration) -> Option<Index> {
         let last = self.applied.back().map(|(noted, _)| *noted);
         if last.is_none_or(|last| last + kept_for / SAMPLES_PER_PERIOD <= now) {
@@ -239,11 +242,11 @@ mod tests {
         let put = Operation::Put { key: key.clone(), value: Bytes::new() };
         let expire = Operation::Expire { key, expiry: Expiry::After { ttl_ms: 1 << 40 } };
         let write = Command { then: vec![put, expire], ..Command::default() }.encode();
-        for _ in 0..3 * LEASES_PER_STEP {
+        for _ in 0..3 * TIMERS_PER_CALL {
             store.apply(&write);
             memory.ended_leases(&store, Time(0));
         }
         assert_eq!(memory.ends.len(), memory.by_time.len());
-        assert!(memory.ends.len() <= LEASES_PER_STEP + 2, "{}", memory.ends.len());
+        assert!(memory.ends.len() <= TIMERS_PER_CALL + 2, "{}", memory.ends.len());
     }
 }

@@ -1,13 +1,14 @@
-//! A watch: a client that follows the changes of some keys.
+//! Watches, with which a client follows the changes to a range of keys.
 //!
 //! A watch is a position in the history of the store and not a queue, so a slow client takes no
-//! more memory than a fast one. The client gets every event as long as the history reaches back to
-//! that position, and an error after that; events are never skipped silently. The position means
-//! the same on every node, so a client can continue on another node.
+//! more memory than a fast one. As long as the history reaches back to that position, the client
+//! gets every event. Once the position has been compacted away, the client gets an error, so events
+//! are never skipped silently. A position is valid on every node of the cluster, so a client can
+//! continue on another node.
 //!
-//! If the watched keys are in one slot and the slot moves, the watch ends here, and the client
-//! resumes it in the other cluster from its last position. A watch of several slots returns the
-//! changes that happen in this cluster.
+//! If the watched keys are in one slot and the slot moves, the watch ends in this cluster, and the
+//! client resumes it in the other cluster from its last position. A watch of several slots returns
+//! the changes that happen in this cluster.
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
@@ -17,7 +18,7 @@ use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
 
 /// How many changes one `Watch::read` looks at. This takes about 20 us, during which writes wait.
-const VISITED_MAX: usize = 1000;
+const CHANGES_PER_READ: usize = 1000;
 
 /// The maximum total size of the keys and new values that one read returns, unless a single event is
 /// larger. The previous values of the keys do not count.
@@ -99,7 +100,7 @@ impl Watch {
     }
 
     fn read_changes(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
-        let changes = store.changes(&self.range, self.next, VISITED_MAX, EVENT_BYTES_MAX);
+        let changes = store.changes(&self.range, self.next, CHANGES_PER_READ, EVENT_BYTES_MAX);
         let (events, next) = changes.map_err(Interruption::Compacted)?;
         self.next = next;
         Ok(events)

@@ -1,8 +1,8 @@
 //! Keeps the addresses of the members up to date. A node that was started with a new address tells
 //! the cluster. If several members have moved and do not find each other any more, each sends a
 //! hello request ("who are you?") to every address it knows, including the addresses in `--peers`
-//! and `--join`. A new member that was removed before it had any data learns of its removal from
-//! the answers.
+//! and `--join`. The answers also tell a new member if it was removed from the cluster before it
+//! had received any data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::node::{KvNode, Serving};
 
 /// How often this node announces its new address, or searches for members.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long there must have been no leader before this node searches for members.
+/// After this long without a leader, this node starts to search for members.
 const SEARCH_AFTER: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -3,7 +3,7 @@
 //! requests to a node.
 //!
 //! The rules are in [`raft_core::bootstrap`]. This file sends the requests (`GET /raft/hello`, and
-//! `POST /cluster/nodes` to be added) and reads the clock.
+//! `POST /cluster/nodes` to ask a cluster to add this node) and reads the clock.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Hello, Ident
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
-/// How long a node waits for its peers before it warns. Most clusters form sooner.
+/// How long a node waits for its peers before it logs a warning. Most clusters form sooner.
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a member is asked to add this node, and how long the member may take to answer.
@@ -39,7 +39,7 @@ pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
 
 /// Asks the peers until it is clear which cluster this node will belong to: a new cluster, the
 /// peers' cluster, or its former cluster, whose members contact it through `endpoints`. The caller
-/// has to store this decision. `votes` says whether the node wants to become a voter of an existing
+/// must persist this decision. `votes` says whether the node wants to become a voter of an existing
 /// cluster. `now` must be the clock that the [`Bootstrap`] was created with.
 pub async fn run(
     bootstrap: SharedBootstrap,
@@ -154,7 +154,8 @@ pub struct NodeAnswer {
     pub body: Bytes,
 }
 
-/// Sends a small JSON request to the node at `host:port`, adding `headers`. Gives up after `time`.
+/// Sends a small JSON request to the node at `host:port`, adding `headers`. Gives up after
+/// `time_limit`.
 pub async fn ask(
     address: &str,
     tls: Option<&ClientTls>,
@@ -162,7 +163,7 @@ pub async fn ask(
     path: &str,
     body: Bytes,
     headers: HeaderMap,
-    time: Duration,
+    time_limit: Duration,
 ) -> Result<NodeAnswer, AskError> {
     let mut request = Request::builder()
         .method(method)
@@ -176,8 +177,8 @@ pub async fn ask(
         let mut connection = open(address.to_owned(), tls).await.map_err(AskError::NothingSent)?;
         connection.exchange(request, ANSWER_BYTES_MAX).await.map_err(AskError::NoAnswer)
     };
-    let exchanged = timeout(time, exchange).await;
-    let late = |_| AskError::NoAnswer(format!("no answer within {time:?}"));
+    let exchanged = timeout(time_limit, exchange).await;
+    let late = |_| AskError::NoAnswer(format!("no answer within {time_limit:?}"));
     let (status, body) = exchanged.map_err(late)??;
     Ok(NodeAnswer { status, body })
 }

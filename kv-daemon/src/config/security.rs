@@ -51,16 +51,16 @@ pub struct SecurityFlags {
 /// The checked settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityConfig {
-    /// The certificate that this node shows to clients, and the CA file that verifies client
-    /// certificates, if clients must present one.
+    /// The certificate that this node presents to clients. If clients must present a certificate
+    /// too, the second element is the CA file that verifies them.
     pub clients: Option<(CertificateFiles, Option<PathBuf>)>,
-    /// The certificates between nodes.
+    /// The certificates for connections between nodes.
     pub nodes: Option<PeerCertificates>,
     /// The file with the tokens of clients.
     pub tokens: Option<PathBuf>,
     /// The file with the secret that encrypts the data directory.
     pub encryption_key: Option<PathBuf>,
-    /// `--insecure`.
+    /// Whether `--insecure` was given.
     pub insecure: bool,
     /// Whether only programs on this machine can connect.
     pub is_local: bool,

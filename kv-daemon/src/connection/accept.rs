@@ -48,7 +48,7 @@ const TOO_MANY_CONNECTIONS: &str = "{\"type\":\"urn:kv:connections\",\
 \"status\":503,\"detail\":\"Close idle connections or try again in a second.\",\
 \"outcome\":\"not_applied\",\"retry_after_ms\":1000}\n";
 
-const ANOTHER_SITE: &str = "{\"type\":\"urn:kv:denied\",\
+const CROSS_SITE_DENIED: &str = "{\"type\":\"urn:kv:denied\",\
 \"title\":\"a web page of another site has sent this request\",\
 \"status\":403,\"detail\":\"Send it from a program, without the header Origin.\",\
 \"outcome\":\"not_applied\"}\n";
@@ -64,7 +64,8 @@ const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many unsent bytes the kernel buffers for a client that does not read. With the kernel's
 /// default of 4 MiB, filling the buffers of many clients could take longer than an election
-/// timeout. During that time, the thread would not read the answers of other nodes.
+/// timeout. During that time, the thread that serves these clients would not read the answers of
+/// other nodes.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
@@ -104,7 +105,7 @@ pub struct Handlers<F> {
     pub grpc: ConnectionHandler,
 }
 
-/// A response extension that marks a response that streams until the client disconnects.
+/// Added to the extensions of a response that streams until the client disconnects.
 #[derive(Clone, Copy, Debug)]
 pub struct EndlessResponse;
 
@@ -116,8 +117,8 @@ pub struct AcceptLoop {
     task: tokio::task::JoinHandle<()>,
 }
 
-/// Listens on the first address of `host` that can be used. The error is that of the last address
-/// tried.
+/// Listens on the first address of `host` that can be used. If all addresses fail, returns the last
+/// error.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let bare = host.trim_matches(['[', ']']);
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
@@ -361,7 +362,7 @@ async fn serve_http1(
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();
         let refusal = if is_from_another_site(&request) {
-            Some((StatusCode::FORBIDDEN, ANOTHER_SITE.into()))
+            Some((StatusCode::FORBIDDEN, CROSS_SITE_DENIED.into()))
         } else if path.starts_with(PEER_PATH_PREFIX) {
             (!caller.may_act_as_node).then(|| (StatusCode::FORBIDDEN, only_for_nodes().into()))
         } else {
@@ -403,7 +404,7 @@ async fn serve_http1(
                 // connection.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            // The error may have been sent before the whole body was read.
+            // An error response may be sent before the whole request body has been read.
             if has_body && response.status().as_u16() >= 400 {
                 timer.expect_unread_body();
             }
@@ -458,8 +459,9 @@ async fn serve_http1(
 /// Whether a request without a body is fast enough to be served on its connection's thread. Lists,
 /// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
 /// that they do not delay other clients and the answers of other nodes. Requests with a body always
-/// start on the connection's thread. Otherwise, while the body is still arriving, the connection
-/// could close before an error response comes back from the other thread.
+/// start on the connection's thread. If they did not, an error response could be lost: while the
+/// body is still arriving, the connection could close before the response comes back from the other
+/// thread.
 fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     let names_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
     let wants_json = || headers.get_all(ACCEPT).iter().any(names_json);

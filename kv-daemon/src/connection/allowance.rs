@@ -12,14 +12,15 @@ use super::body::Budget;
 /// messages cannot starve short calls, such as the renewal of a lease.
 const SMALL_RESERVATION_BYTES_MAX: u64 = 16 << 10;
 /// The limits per connection: `[all small reservations, all large reservations]`. A reservation is
-/// granted as long as the total before it is below the limit. The new total may exceed the limit,
-/// so that even the largest value can be read.
+/// granted if the total reserved so far is below the limit, even if the reservation then exceeds
+/// the limit. That way, even the largest value can be read.
 const BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
-/// How many calls of a connection do slow work at a time, such as reading a range. A larger value
-/// makes other clients wait longer.
+/// How many calls of a connection may do slow work at a time, such as reading a range. A larger
+/// value makes other clients wait longer.
 const SLOW_CALLS_MAX: usize = 4;
 
+/// The limits of one connection, and how much of them its calls are using.
 #[derive(Debug)]
 pub struct Allowance {
     /// The memory budgets shared by all connections: `[small, large]`. A connection whose total is
@@ -66,7 +67,8 @@ impl Allowance {
 }
 
 impl Reservation {
-    /// Returns whether there is enough memory. If not, the reservation stays as it is.
+    /// Changes the reservation to `bytes`. Returns false, and changes nothing, if there is not
+    /// enough memory.
     #[must_use]
     pub fn resize(&mut self, bytes: usize) -> bool {
         let mut used = self.allowance.used.lock().unwrap_or_else(PoisonError::into_inner);

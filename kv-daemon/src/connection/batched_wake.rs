@@ -6,7 +6,8 @@
 //! future wrapped by [`batched`] puts its task into that queue when it is woken. Only the first
 //! task of a batch wakes the thread, which then wakes all queued tasks itself.
 //!
-//! This raises the throughput of PUT requests from 64 clients by 3 % (median of 26 pairs of runs).
+//! This raises the throughput of PUT requests from 64 clients by 3 % (the median of 26 comparisons
+//! of a run with and a run without batching).
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};

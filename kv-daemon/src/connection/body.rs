@@ -13,18 +13,18 @@ use tokio::time::{self, Instant};
 use warp::http::HeaderMap;
 use warp::http::header::CONTENT_LENGTH;
 
-/// Bodies up to this size do not count against the budget, because the limit on connections already
-/// bounds them.
+/// Bodies up to this size do not count against the `Budget`, because the limit on the number of
+/// connections already bounds their total size.
 pub const SMALL_BODY_BYTES: u64 = 64 << 10;
 /// The budget is counted in units of this many bytes.
 const UNIT_BYTES: u64 = 4 << 10;
-/// The minimum average speed of an upload: 16 KiB/s. It applies after a grace period of one body
-/// timeout.
+/// The minimum average speed of an upload: 16 KiB/s. It applies after a grace period of
+/// `HttpLimits::body_timeout`.
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 /// After reading this many bytes, the task yields, so that the thread can serve its other
 /// connections. These may include connections to other nodes.
-const UNINTERRUPTED_BYTES_MAX: usize = 1 << 20;
+const BYTES_PER_YIELD: usize = 1 << 20;
 
 pub type BodyStream<'a> = dyn Stream<Item = Result<Bytes, warp::Error>> + Send + 'a;
 
@@ -53,7 +53,7 @@ pub struct Budget {
 #[derive(Debug)]
 pub struct Body {
     pub bytes: Bytes,
-    /// How long it took to arrive after the headers.
+    /// How long the body took to arrive after the headers.
     pub took: Duration,
     _share: Option<OwnedSemaphorePermit>,
 }
@@ -121,16 +121,16 @@ impl Budget {
 
 /// Wraps `bytes` so that `share`, a memory reservation, is held until they are sent or dropped.
 pub fn with_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
-    struct Counted<S> {
+    struct ReservedBytes<S> {
         bytes: Bytes,
         _share: S,
     }
-    impl<S> AsRef<[u8]> for Counted<S> {
+    impl<S> AsRef<[u8]> for ReservedBytes<S> {
         fn as_ref(&self) -> &[u8] {
             &self.bytes
         }
     }
-    Bytes::from_owner(Counted { bytes, _share: share })
+    Bytes::from_owner(ReservedBytes { bytes, _share: share })
 }
 
 /// Converts a chunk of a body to `Bytes` without copying.
@@ -141,9 +141,9 @@ pub fn into_bytes(mut piece: impl Buf) -> Bytes {
 /// Reads a whole body of at most `bytes_max` bytes. `timeout` limits each pause between two pieces.
 ///
 /// A body that arrived together with the headers is returned as a slice of the connection's read
-/// buffer, so a caller that keeps it must copy it. Other bodies are collected in a buffer of their
-/// own size. A `content-length` above the limit is refused before anything is read, so that a
-/// client that sent `Expect: 100-continue` does not send the body.
+/// buffer, so a caller that keeps it must copy it. Any other body is collected in a separate
+/// buffer. A `content-length` above the limit is refused before anything is read, so that a client
+/// that sent `Expect: 100-continue` does not send the body.
 pub async fn read(
     mut stream: Pin<&mut BodyStream<'_>>,
     headers: &HeaderMap,
@@ -180,10 +180,10 @@ async fn collect(
     budget: &Budget,
 ) -> Result<Body, BodyFault> {
     let started = Instant::now();
-    let (mut share, mut uninterrupted) = (None, 0);
+    let (mut share, mut bytes_since_yield) = (None, 0);
     let mut collected = Vec::new();
     if let Some(declared) = declared {
-        // This takes no memory yet: pages are added as they are written to.
+        // This uses no physical memory yet: the OS adds pages when they are first written.
         let declared = usize::try_from(declared).map_err(|_| BodyFault::Busy)?;
         collected.try_reserve_exact(declared).map_err(|_| BodyFault::Busy)?;
     }
@@ -203,9 +203,9 @@ async fn collect(
         budget.enlarge(&mut share, length)?;
         collected.try_reserve(piece.len()).map_err(|_| BodyFault::Busy)?;
         collected.extend_from_slice(&piece);
-        uninterrupted += piece.len();
-        if UNINTERRUPTED_BYTES_MAX < uninterrupted {
-            uninterrupted = 0;
+        bytes_since_yield += piece.len();
+        if BYTES_PER_YIELD < bytes_since_yield {
+            bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
         next = next_piece(&mut stream, timeout).await?;
@@ -213,7 +213,8 @@ async fn collect(
     Ok(Body { bytes: Bytes::from(collected), took: started.elapsed(), _share: share })
 }
 
-/// How long this many bytes of a body may take to arrive, if `timeout` limits each pause.
+/// How long `bytes` bytes of a body may take to arrive: a grace period of `timeout`, plus the time
+/// they need at the minimum speed.
 pub fn time_allowed(bytes: u64, timeout: Duration) -> Duration {
     timeout + Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND_MIN)
 }

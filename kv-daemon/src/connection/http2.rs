@@ -24,10 +24,11 @@ use kv_client::grpc::Unvectored;
 
 /// How many streams a client may have open. The client's gRPC library queues further calls.
 const STREAMS_MAX: u32 = 1024;
-/// How many calls may be in progress. A call continues for a while after its stream was reset.
+/// How many calls may be in progress. This is more than `STREAMS_MAX`, because a call continues for
+/// a while after its stream was reset.
 const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
-/// How many bytes a client may send before they are read: on one stream, and on all together.
-/// Smaller windows make uploads over long distances slower.
+/// The flow-control windows: how many unread bytes a client may have sent, per stream and per
+/// connection. Smaller windows make uploads over long distances slower.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 /// The memory limit for small frames that have arrived but have not been read yet. It is enough to
@@ -39,7 +40,7 @@ const HEADERS_BYTES_MAX: u32 = 8 << 10;
 const UNSENT_BYTES_MAX: usize = 64 << 10;
 /// After this many calls have ended, their responses are written to the socket. The client then
 /// works on these responses while this thread produces the next ones. With a larger value, client
-/// and server mostly wait for each other; a smaller value costs more system calls.
+/// and server take turns instead of working in parallel; a smaller value costs more system calls.
 const RESPONSES_PER_WRITE: usize = 8;
 
 /// Answers the streams of one connection.
@@ -59,7 +60,7 @@ pub async fn serve(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
-        // A client may cancel all its calls at once. More resets than that close the connection.
+        // Let a client cancel all its calls at once. Any more pending resets close the connection.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

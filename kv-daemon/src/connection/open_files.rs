@@ -7,10 +7,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::connection::accept::PEER_CONNECTIONS_MAX;
 
 /// File descriptors set aside for the log, snapshots, threads and outgoing connections.
-const OWN_FILES: u64 = 128;
-const RESERVED_FILES: u64 = OWN_FILES + PEER_CONNECTIONS_MAX as u64 + IDLE_CONNECTIONS_MAX as u64;
-/// The ratio of client connections to concurrent requests to other clusters. Each such request
-/// needs a socket of its own.
+const INTERNAL_FILES: u64 = 128;
+const RESERVED_FILES: u64 =
+    INTERNAL_FILES + PEER_CONNECTIONS_MAX as u64 + IDLE_CONNECTIONS_MAX as u64;
+/// How many client connections there are for each request to another cluster that may be in
+/// progress. Each such request needs a socket of its own.
 pub const CLIENTS_PER_REMOTE_REQUEST: usize = 2;
 /// A node that cannot serve this many clients refuses to start.
 const CLIENTS_MIN: usize = 16;

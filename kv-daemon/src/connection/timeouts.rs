@@ -16,6 +16,8 @@ use crate::config::HttpLimits;
 use kv_client::stream::Stream;
 use kv_proto::authority::AuthorityEraser;
 
+// The phases of a connection:
+
 /// No request is in progress.
 const IDLE: u8 = 0;
 /// The headers of a request have started to arrive.
@@ -28,7 +30,7 @@ const DISCARDING: u8 = 3;
 const ENDLESS: u8 = 4;
 
 /// The first bytes of the HTTP/2 connection preface. No HTTP/1.1 method starts with them.
-const HTTP2_BEGIN: &[u8] = b"PRI";
+const HTTP2_PREFIX: &[u8] = b"PRI";
 
 /// How long, and for how many bytes, a closing connection discards data. A response such as 413 can
 /// be sent before the whole request has arrived. Closing the socket while there is unread data
@@ -56,6 +58,7 @@ pub struct PhaseTimer {
     body_may_be_unread: AtomicBool,
 }
 
+/// Which timeout has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overdue {
     Idle,
@@ -128,6 +131,7 @@ impl PhaseTimer {
         }
     }
 
+    /// The current time, in milliseconds after `origin`.
     fn now(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(NEVER - 1)
     }
@@ -145,7 +149,7 @@ impl PhaseTimer {
             (true, _) | (false, NEVER) => {}
             (false, _) => {
                 self.write_blocked_since.store(NEVER, Ordering::Relaxed);
-                // A client that still reads a large response is not idle.
+                // A client that is still reading a large response is not idle.
                 self.phase_since.store(NEVER, Ordering::Relaxed);
             }
         }
@@ -178,9 +182,9 @@ impl TimedStream {
 
     /// Waits for the first bytes, which show the protocol. Later reads return them again.
     pub async fn is_http2(&mut self) -> io::Result<bool> {
-        let mut first = vec![0; HTTP2_BEGIN.len()];
+        let mut first = vec![0; HTTP2_PREFIX.len()];
         self.read_exact(&mut first).await?;
-        self.http2 = (first == HTTP2_BEGIN).then(AuthorityEraser::default);
+        self.http2 = (first == HTTP2_PREFIX).then(AuthorityEraser::default);
         self.first = first;
         Ok(self.http2.is_some())
     }

@@ -1,9 +1,9 @@
 //! TLS for accepted connections. Also tells clients and other nodes apart.
 //!
-//! Both use the same port. A caller that asks for the protocol [`BETWEEN_NODES`] (ALPN) is a node:
-//! it is shown this node's peer certificate, and must present a certificate signed by the peer CA.
-//! All other callers are clients and are shown `--tls-cert`. Without that flag, clients connect
-//! without TLS.
+//! Clients and nodes connect to the same port. A caller that asks for the ALPN protocol
+//! [`BETWEEN_NODES`] is a node: it gets this node's `--peer-cert`, and must present a certificate
+//! signed by the peer CA. All other callers are clients and get the certificate in `--tls-cert`.
+//! Without `--tls-cert`, clients connect without TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,6 +50,7 @@ pub struct ConnectionSecurity {
     /// Whether requests between nodes are accepted from everybody who can connect.
     trusts_everybody: bool,
     needs_tokens: bool,
+    /// When a failed handshake with a node was last logged.
     last_refused: Mutex<Option<Instant>>,
 }
 

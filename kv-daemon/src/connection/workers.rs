@@ -1,6 +1,6 @@
 //! The threads that serve connections: one per core, each with a single-threaded async runtime. A
 //! connection stays on its thread. When a batch of writes is committed, each thread is woken only
-//! once, however many of its connections wait for these writes (see [`batched_wake`]).
+//! once, no matter how many of its connections wait for these writes (see [`batched_wake`]).
 
 use std::future::Future;
 use std::io;

@@ -2,7 +2,8 @@
 //! use.
 //!
 //! `--auth-file` has one JSON object per line: a name, a role, the SHA-256 of the token, and
-//! prefixes if the client may only use keys that begin with them. `kv token new` makes such lines.
+//! optional prefixes. A client with prefixes may use only keys that begin with one of them.
+//! `kv token new` makes such lines.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +39,7 @@ pub enum Role {
 pub enum Denied {
     NoToken,
     UnknownToken,
-    /// The token does not allow it. The text says what is needed.
+    /// The token does not allow the request. The text says what is needed.
     Forbidden(String),
 }
 
@@ -92,7 +93,7 @@ impl Tokens {
         Ok(Tokens(tokens))
     }
 
-    /// Whether this token is in the file, with the same rights.
+    /// Whether the token that granted `access` is still in the file, with the same rights.
     pub fn contains(&self, access: &Access) -> bool {
         self.0.get(&access.digest).is_some_and(|current| **current == *access)
     }

@@ -28,6 +28,7 @@ const BACKUPS_MAX: usize = 4;
 
 /// The size of `call_budget`: enough for 60,000 streams, or 500,000 watches.
 const CALLS_BYTES_MAX: u64 = 512 << 20;
+/// The size of `login_budget`.
 const LOGINS_BYTES_MAX: u64 = 8 << 20;
 
 pub struct Shared {
@@ -81,7 +82,8 @@ impl Shared {
     /// A view of the store as it is now, which later writes do not change. The view contains every
     /// write acknowledged before this call, unless `level` allows a stale read.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
-        // Do a very cheap read first, because every read waits until those writes are applied.
+        // A very cheap read serves as a barrier: it returns only when the writes that `level`
+        // requires have been applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
         self.node.ask(request, deadline, RequestOrigin::default()).await?;

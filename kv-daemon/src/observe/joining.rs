@@ -1,4 +1,5 @@
-//! Logs once why a node that joins a single-node cluster has no vote yet, and what to do.
+//! A node that joins a single-node cluster gets no vote until a third node joins. This module logs
+//! that once, with advice on what to do.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 //! default, that is level `info` and above.
 //!
 //! The server never waits for its log, because stderr may block: after Ctrl-S in a terminal, if
-//! nobody reads a pipe, or if a file is on a disk that hangs. Lines are queued, and a thread writes
-//! them, with names instead of node ids. Lines that do not fit into the queue are dropped and
-//! counted.
+//! nobody reads a pipe, or if a file is on a disk that hangs. Lines are queued, and a separate
+//! thread writes them, replacing node ids with node names. Lines that do not fit into the queue are
+//! dropped and counted.
 
 pub mod node_names;
 
@@ -92,7 +92,7 @@ struct LineQueue(SyncSender<Vec<u8>>);
 
 impl Write for LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Counted first, so that `flush` never misses a line.
+        // Count the line before queuing it, so that `flush` never misses a line.
         QUEUED.fetch_add(1, Ordering::Relaxed);
         if self.0.try_send(line.to_vec()).is_err() {
             QUEUED.fetch_sub(1, Ordering::Relaxed);

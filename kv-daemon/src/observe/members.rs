@@ -32,7 +32,8 @@ pub struct MemberStatus {
     pub waiting: Option<String>,
     pub reachable: Option<bool>,
     term: Option<u64>,
-    /// The member's cursors: up to which index its log is synced, committed and applied.
+    /// This field and the next two: up to which index the member's log is synced, committed and
+    /// applied.
     match_index: Option<u64>,
     commit_index: Option<u64>,
     applied_index: Option<u64>,
@@ -62,8 +63,8 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
             (false, Some(leader)) if leader != core.id => None,
             (false, _) => is_reachable(silence, connection),
         };
-        // Only the leader knows a member's progress, which is current only while the member
-        // answers.
+        // Only the leader knows a member's progress. It is out of date if the member does not
+        // answer.
         let current = progress.filter(|_| reachable != Some(false));
         let rtt = current.and(connection).and_then(|connection| connection.rtt);
         let voter = core.membership.is_voter(id);
@@ -100,7 +101,7 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
             }),
             waiting: why_not_a_voter(core, now, id, current),
             reachable,
-            // A member that answers the leader, or that leads, is in the term of this node.
+            // The leader, and every member that answers it, has the same term as this node.
             term: (is_this_node || current.is_some() || core.leader == Some(id))
                 .then_some(core.term.0),
             match_index: cursors.map(|[synced, _, _]| synced.0),

@@ -35,7 +35,8 @@ pub struct Health {
     revision: u64,
     version: &'static str,
     uptime_s: u64,
-    /// `true` or `false` as text, for programs that were written for etcd.
+    /// Whether the node is healthy, as the string `true` or `false`. For programs that were written
+    /// for etcd.
     health: String,
 }
 
@@ -89,7 +90,7 @@ pub fn health(node: &KvNode) -> Health {
     health
 }
 
-/// Runs the checks of `/readyz`, in this order.
+/// Runs the checks of `/readyz`: `node`, `storage`, `leader` and `applied`, in this order.
 pub fn checks(node: &KvNode) -> Vec<Check> {
     let check = |name, fault| Check { name, fault };
     let Some(serving) = node.serving() else {
@@ -120,8 +121,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let no_leader = status.leader().is_none().then(|| explain_no_leader(node, serving, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
-    // A learner that has caught up, and only waits for a second learner so that both can become
-    // voters, counts as ready: it has all data and serves like a read replica.
+    // A caught-up learner may be waiting for a second learner, so that both can become voters
+    // together. It counts as ready, because it has all data and serves like a read replica.
     let waits_for_another =
         || members(node, serving).iter().any(|it| it.node_id == hex(me) && it.waiting.is_some());
     let is_joining =

@@ -66,7 +66,8 @@ pub(super) fn failure_exit(failure: &NodeFailure) -> Exit {
     let code = match failure {
         NodeFailure::Storage(error) if error.is_damage() => DAMAGE,
         NodeFailure::Storage(_) => 15,
-        // The checksums of the snapshot are right, so a different program version wrote it.
+        // The data cannot be used although its checksums are right, so a different program version
+        // must have written it.
         NodeFailure::Restore(_) | NodeFailure::State(_) => 14,
         NodeFailure::Panicked { .. } => 101,
     };

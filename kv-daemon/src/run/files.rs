@@ -16,7 +16,7 @@ use crate::sharding::initial_map::InitialMap;
 pub struct Files {
     pub initial_map: Option<InitialMap>,
     pub security: ConnectionSecurity,
-    /// The certificates between nodes.
+    /// The certificates for connections between nodes.
     pub nodes: Option<Arc<ClientTls>>,
     pub tokens: Option<FromFiles<Tokens>>,
     pub data: DataFiles,

@@ -1,7 +1,6 @@
 //! Before this cluster installs its first shard map, asks the other clusters whether they would
-//! accept that map. A cluster refuses its first map if it holds keys in slots (hash buckets of
-//! keys) of other clusters. If the remaining clusters used that map anyway, those keys would be
-//! missing.
+//! accept that map. A cluster refuses its first map if that map assigns some of its stored keys to
+//! other clusters. If the remaining clusters used that map anyway, those keys would be missing.
 
 use std::time::Duration;
 

@@ -17,11 +17,11 @@ use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::sharding::Report;
 
-/// The name of a cluster that was started without `--cluster-name`, when a second one is added.
-const FIRST_CLUSTER: &str = "cluster-1";
+/// The name that a cluster without `--cluster-name` gets when a second cluster is added.
+const DEFAULT_CLUSTER_NAME: &str = "cluster-1";
 
-/// How long each of the other clusters may take to install a new map. One that takes longer gets
-/// the map later, from a report.
+/// How long each of the other clusters may take to install a new map. A slower cluster gets the map
+/// later, when it polls the others for their status reports.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before a cluster is asked for a report again.
@@ -80,9 +80,10 @@ impl MapChange {
     }
 }
 
-/// The map that a cluster without one gets when a second cluster is added: it owns every slot.
+/// The initial shard map, in which this cluster owns every slot. A cluster that has no map gets
+/// this one just before a second cluster is added.
 pub fn first_map(node: &KvNode, serving: &Serving) -> Result<ShardMap, Failure> {
-    let name = node.cluster_name().or_else(|| MemberId::new(FIRST_CLUSTER));
+    let name = node.cluster_name().or_else(|| MemberId::new(DEFAULT_CLUSTER_NAME));
     let status = serving.handle.status();
     let urls = status.core.membership.members().map(|(_, member)| node.tls.url(&member.address));
     let urls = urls.take(carp::shard_map::URLS_MAX).collect();
@@ -110,10 +111,11 @@ pub async fn change_map(
         }
         None => {
             let first = first_map(node, serving)?;
-            // Check first, so that a change that is not possible leaves the cluster without a map.
+            // Check the change before installing the first map, so that a refused change has no
+            // effect.
             let next = change.clone().apply(first.clone()).map_err(refused)?;
             for member in &next.members()[1..] {
-                report_of_new(node, member, first.epoch()).await?;
+                report_of_new_member(node, member, first.epoch()).await?;
             }
             let request = Request::SetMap {
                 cluster: first.coordinator().id.clone(),
@@ -193,13 +195,13 @@ async fn admit(
     deadline: Instant,
 ) -> Result<(), Failure> {
     let refuse = |why: String| refused(format!("cluster {} cannot be added: {why}", member.id));
-    match report_of_new(node, member, current.epoch()).await? {
+    match report_of_new_member(node, member, current.epoch()).await? {
         Some(report) if 0 < report.slots_serving => Err(refuse(
             "it owns slots of another shard map; start it with empty data directories and without \
              --carp"
                 .to_owned(),
         )),
-        // It was started with the planned map.
+        // The cluster was started with the map `next`, so it needs no other.
         Some(report) if report.shard_map().as_ref() == Some(next) => Ok(()),
         _ => {
             set_map(node, member, current, deadline).await.map_err(|failure| match failure.reason {
@@ -210,7 +212,7 @@ async fn admit(
     }
 }
 
-async fn report_of_new(
+async fn report_of_new_member(
     node: &KvNode,
     member: &Member,
     known: Epoch,
@@ -245,8 +247,8 @@ async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Re
     }
     let epoch = map.epoch();
     for report in reports.iter().flatten() {
-        // Unless the coordinator is the lost cluster, it publishes the moves itself. Doing it here
-        // would skip epochs, which could undo a change that it has accepted in the meantime.
+        // A coordinator that is not lost records completed moves itself. Recording them here would
+        // skip epochs, which could undo a change that the coordinator has accepted in the meantime.
         let has_published = map.publish(&report.cluster, &report.gained);
         if epoch < report.epoch || (has_published && map.coordinator().id != *lost) {
             return Err(refused("slots have just moved; try again".to_owned()));
@@ -321,7 +323,8 @@ pub fn refused(why: String) -> Failure {
 mod tests {
     use super::*;
 
-    /// Regression: such a cluster was added, and clients then failed for all its keys.
+    /// Regression: a cluster with an `http://` URL could be added, and clients then failed to reach
+    /// any of its keys.
     #[test]
     fn a_url_without_tls_is_refused_if_clients_use_tls() {
         let member = |urls: &[&str]| {

@@ -11,11 +11,11 @@ use kv_service::call::Forwarded;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
 
-/// How long a node may take to give a report.
+/// How long a node may take to send a status report on its cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sends a request to one node of a cluster. After a failure, the next request goes to another
-/// node, because this one may be cut off from its cluster.
+/// node, because the node that failed may be cut off from its cluster.
 pub async fn ask(
     node: &KvNode,
     member: &Member,

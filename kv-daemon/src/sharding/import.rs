@@ -20,7 +20,8 @@ use kv_service::store::moves::{ExportStep, ImportProblem, MoveCommand};
 /// How often a node that does not lead, or has no shard map, checks whether that has changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a cluster waits after it has found that its URLs do not lead to itself.
+/// The pause before the next import attempt if this cluster's URLs in the shard map do not lead to
+/// this cluster.
 const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 
 /// The timeout for any step except copying a piece (a batch of keys). A step that times out is

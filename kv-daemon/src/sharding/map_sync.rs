@@ -20,9 +20,9 @@ use kv_service::sharding::Report;
 /// the answers to clients that wait for a map.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often a store without a map is checked for one. Most clusters never get one.
-const FIRST_MAP_INTERVAL: Duration = Duration::from_millis(250);
-/// How often all other clusters are asked. With a longer interval, a cluster that has missed a map
-/// takes longer to get it.
+const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the leader asks all other clusters for reports. With a longer interval, a cluster that
+/// has missed a map takes longer to get it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval while slots move. The coordinator then polls the destination clusters, and the
 /// other clusters poll the coordinator. With a longer interval, more requests are redirected or
@@ -43,7 +43,7 @@ pub async fn run(node: Arc<KvNode>) {
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
         let has_map = serving.store.map_epoch().is_some();
-        tokio::time::sleep(if has_map { CHECK_INTERVAL } else { FIRST_MAP_INTERVAL }).await;
+        tokio::time::sleep(if has_map { CHECK_INTERVAL } else { NO_MAP_CHECK_INTERVAL }).await;
         if let Some(ownership) = serving.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
@@ -56,7 +56,7 @@ pub async fn run(node: Arc<KvNode>) {
         }
         let Some(ownership) = serving.store.ownership() else { continue };
         let others =
-            if asks_all { ownership.others().collect() } else { busy_clusters(&ownership) };
+            if asks_all { ownership.others().collect() } else { clusters_to_poll_often(&ownership) };
         let reports = clusters::reports(&node, others, ownership.shard_map().epoch()).await;
         let reports: Vec<Report> = reports.into_iter().flatten().collect();
         // Read the ownership again: it may have changed while the clusters were asked.
@@ -76,8 +76,9 @@ pub async fn run(node: Arc<KvNode>) {
     }
 }
 
-/// The clusters that may soon have news because slots are moving.
-fn busy_clusters(ownership: &Ownership) -> Vec<&Member> {
+/// The clusters to poll at the short interval while slots move: on the coordinator, the
+/// destinations of the moves; on any other cluster, the coordinator.
+fn clusters_to_poll_often(ownership: &Ownership) -> Vec<&Member> {
     let (map, moves) = (ownership.shard_map(), ownership.shard_map().moves());
     let has_news = |other: &&Member| match map.coordinator().id == *ownership.cluster() {
         true => moves.iter().any(|it| it.to == other.id),
@@ -103,7 +104,7 @@ impl Proposer<'_> {
         else {
             return true;
         };
-        // The current map is known only when everything committed so far has been applied here.
+        // The local map may be outdated until everything committed so far has been applied here.
         if self.serving.handle.read_barrier(Some(Instant::now() + TIMEOUT)).await.is_err() {
             return false;
         }
@@ -162,8 +163,9 @@ impl Proposer<'_> {
         result.is_ok()
     }
 
-    /// Logs that a map is refused, unless the last refusal was the same, apart from the number of
-    /// keys. Returns whether the refusal is final: a map can be accepted once keys are deleted.
+    /// Logs that a map is refused, unless the previous refusal had the same reason (ignoring key
+    /// counts). Returns whether the refusal is final. A refusal because of stored keys is not
+    /// final, because those keys may be deleted later.
     fn refuse(&mut self, source: &str, reason: MapRefused) -> bool {
         let holds_keys = |reason: &MapRefused| matches!(reason, MapRefused::HoldsKeys { .. });
         let is_same =

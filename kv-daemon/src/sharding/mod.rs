@@ -88,8 +88,8 @@ impl ShardingState {
         }
     }
 
-    /// Receives the epoch of each new map, soon after the map has taken effect ([`map_sync`]). The
-    /// epoch is 0 while there is no map.
+    /// Returns a receiver that gets the epoch of each new map, soon after the map has taken effect
+    /// ([`map_sync`]). The epoch is 0 while there is no map.
     pub fn epochs(&self) -> watch::Receiver<u64> {
         self.epoch.subscribe()
     }

@@ -4,8 +4,8 @@
 //! The request is `POST /carp/ask`, with a body encoded by `kv_service::codec`. The response
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
 //! little-endian. The header `KV-Forwarded` counts how often the request was forwarded, and
-//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response has the id of the
-//! Raft cluster that answers in `KV-Raft-Cluster`.
+//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response header
+//! `KV-Raft-Cluster` has the id of the Raft cluster that answered.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

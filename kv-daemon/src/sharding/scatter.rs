@@ -51,7 +51,7 @@ pub async fn list(
     Ok(list_covering_all(node, serving, &query, level, deadline, origin).await?.0)
 }
 
-/// Like [`list`]. Also returns which slots each cluster served.
+/// Like [`list`]. Also returns, for each cluster, a digest of the slots that it served.
 async fn list_covering_all(
     node: &KvNode,
     serving: &Serving,

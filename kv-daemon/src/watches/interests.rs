@@ -15,7 +15,7 @@ use super::signal::Signal;
 use kv_service::key_range::KeyRange;
 use kv_service::request::EventId;
 
-/// The watches of one key or prefix.
+/// The watches of one key or prefix, indexed by the unique number of each watch.
 #[derive(Debug, Default)]
 struct Watchers {
     by_number: BTreeMap<u64, Arc<Signal>>,
@@ -23,6 +23,7 @@ struct Watchers {
     woken_in: Cell<Option<EventId>>,
 }
 
+/// All open watches, indexed by the key or key prefix that they watch.
 #[derive(Debug, Default)]
 pub struct Interests {
     keys: HashMap<Bytes, Watchers>,
@@ -118,7 +119,7 @@ mod tests {
         interests.wake(b"a", EventId::default());
         assert!(was_woken(&wake));
         interests.wake(b"a", EventId::default());
-        assert!(!was_woken(&wake), "once in each step");
+        assert!(!was_woken(&wake), "a watch wakes at most once per batch");
         interests.remove(&range, 1);
         interests.wake(b"a", EventId::default());
         assert!(!was_woken(&wake) && interests.keys.is_empty());

@@ -36,10 +36,11 @@ pub struct Watches {
     interests: Mutex<Interests>,
     /// The number of open watches.
     count: AtomicU64,
+    /// The counter that gives each watch a unique number.
     last_number: AtomicU64,
     /// Counts the calls of `end_all`. A watch has ended if this count has changed since it opened.
     ended: AtomicU64,
-    /// The watches were woken for all changes up to this revision.
+    /// For every change up to this revision, the affected watches have been woken.
     woken_up_to: AtomicU64,
     /// Notified when the store has changed and there are watches.
     changed: Notify,
@@ -103,8 +104,8 @@ impl OpenWatch {
         self.wake.raised().await;
     }
 
-    /// Reads the next events, like [`Watch::read`]. The watch first skips the changes of other
-    /// keys, so it does not matter if those changes were compacted. If more events remain
+    /// Reads the next events, like [`Watch::read`]. The watch first skips ahead over changes to
+    /// keys outside its range, so it does not matter if those were compacted. If more events remain
     /// afterwards, the watch is woken again.
     pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
         // Load `woken_up_to` before calling `wake.take()`. `run` increases it only after waking the

@@ -174,8 +174,8 @@ fn keys_are_exported_imported_and_mirrored() {
     assert!(itself.code == Some(2) && itself.err.contains("same cluster"), "{itself:?}");
 }
 
-/// Regression: after missing changes because of a compaction, a mirror used to delete all keys of
-/// its target that the source did not have.
+/// Regression: when a compaction made a mirror miss changes, the mirror used to delete every key in
+/// the target that the source did not have.
 #[test]
 fn a_mirror_deletes_only_what_it_has_copied() {
     for delete in [false, true] {
@@ -203,7 +203,7 @@ fn a_mirror_deletes_only_what_it_has_copied() {
         let source_url = source.url();
         let mut mirror = command(&[&["-s", &source_url, "mirror", &target], flags].concat());
         let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
-        wait_until("the mirror has copied all again", || source.requests("/watch").len() == 2);
+        wait_until("the mirror has copied all keys again", || source.requests("/watch").len() == 2);
         let left = kv(&["-s", &target, "list", "--keys"]);
         let own = if delete { "" } else { "own\n" };
         assert_eq!(left.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));

@@ -8,9 +8,9 @@ use crate::support::cluster::Cluster;
 use crate::support::http::{Connection, Request};
 use crate::support::random::Random;
 
-const LARGEST: usize = 64 << 20;
+const VALUE_BYTES_MAX: usize = 64 << 20;
 
-fn noise(bytes: usize) -> Vec<u8> {
+fn random_bytes(bytes: usize) -> Vec<u8> {
     let mut random = Random::new(64);
     let mut value: Vec<u8> =
         (0..bytes.div_ceil(8)).flat_map(|_| random.next().to_le_bytes()).collect();
@@ -25,7 +25,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     let leader = cluster.wait_leader();
     let term = cluster.health(leader).expect("the node is running").term;
     let [written_at, read_at] = cluster.others(leader)[..] else { panic!("three nodes") };
-    let value = noise(LARGEST);
+    let value = random_bytes(VALUE_BYTES_MAX);
     let ports = cluster.ports();
     let stored = AtomicBool::new(false);
     let small = std::thread::scope(|scope| {
@@ -84,7 +84,7 @@ fn a_larger_value_is_refused() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
-    let value = noise(LARGEST + 1);
+    let value = random_bytes(VALUE_BYTES_MAX + 1);
     for i in [leader, follower] {
         // With a Content-Length, the node refuses the request before it reads the body.
         let port = cluster.ports()[i];

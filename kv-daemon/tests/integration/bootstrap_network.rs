@@ -19,7 +19,7 @@ fn three_nodes_form_one_cluster_over_sockets() {
     let now = move || Time(origin.elapsed().as_nanos() as u64);
     let mut tasks = Vec::new();
     for (at, listener) in listeners.into_iter().enumerate() {
-        // Each list of peers has all nodes, including the node itself, under one of two host names.
+        // Each node lists all three nodes as peers: itself as 127.0.0.1, the others as localhost.
         let peer_spec = |(n, port): (usize, &u16)| {
             let host = if n == at { "127.0.0.1" } else { "localhost" };
             format!("{host}:{port}").parse::<PeerSpec>().expect("a valid host:port")

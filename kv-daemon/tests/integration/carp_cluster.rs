@@ -51,7 +51,7 @@ impl Clusters {
         clusters
     }
 
-    /// A map as an operator writes it, without slots.
+    /// A map in the short form that an operator writes: members only, no slot assignments.
     fn short_map(&self, epoch: u64, names: &[&str]) -> Value {
         let member = |name: &&str| {
             let url = format!("http://{}", self.setups[*name].address());
@@ -61,7 +61,7 @@ impl Clusters {
         json!({ "carp": 2, "name": "kv", "epoch": epoch, "members": members })
     }
 
-    /// From the next start on, passes the map file to this cluster.
+    /// Adds `--carp` with the map file to this cluster's flags. It takes effect at the next start.
     fn use_map_file(&mut self, name: &str) {
         let map_file = self.map_file.display().to_string();
         let setup = self.setups.get_mut(name).expect("a cluster of this test");
@@ -108,7 +108,8 @@ impl Clusters {
         ShardMap::from_json(&response.body).unwrap_or_else(|problem| panic!("{problem}"))
     }
 
-    /// Waits until all running clusters have a map in which the members own this many slots.
+    /// Waits until all running clusters have a map whose members own `counts` slots, in member
+    /// order.
     fn wait_slots(&self, counts: &[usize]) {
         for name in self.nodes.keys() {
             let what = format!("the map of {name} gives the members {counts:?} slots");
@@ -199,7 +200,7 @@ fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
     let of_b = path(&key_of(&clusters.shard_map("a"), "b"));
     clusters.nodes.get_mut("b").expect("cluster b is running").freeze();
     // On a busy machine, the timeout may expire before the request is forwarded. Then try again.
-    wait_for("b has the write", || {
+    wait_for("the write was forwarded to b", || {
         let write = clusters.call("a", &Request::put(&format!("{of_b}?timeout=200ms"), b"v"));
         (write.json()["outcome"] == "unknown").then(|| assert_problem(&write, 504, "deadline"))
     });

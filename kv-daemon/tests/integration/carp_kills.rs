@@ -1,12 +1,14 @@
-//! The leader of the source, of the destination or of the coordinator is killed at each step of a
-//! move, under load. The move must end while that node is still down, and no request may fail.
+//! Kills a leader at each step of a slot move, under load. The victim leads the source, the
+//! destination or the coordinator cluster. The move must finish while that node is still down, and
+//! no request may fail.
 //!
 //! By default each step is tried with one of the three leaders. All 24 combinations run with
 //! `KILLS=24 cargo test -p kv-daemon --test integration carp_kills -- --nocapture`, which prints
 //! the step at which each kill really happened.
 //!
-//! The destination's leader logs each step before it takes it. The test stops that process when it
-//! reads the line. If the process has got further by then, the test tries again with the next move.
+//! The destination's leader logs each step before it takes it. The test pauses that process as soon
+//! as it reads the log line. If the process is already at a later step, the test tries again with
+//! the next move.
 
 use std::fmt;
 use std::fs::File;
@@ -22,13 +24,15 @@ use crate::support::cluster::Cluster;
 use crate::support::http::{Request, send_once};
 use crate::support::{TIMEOUT, number_from_env};
 
-/// The steps as the log names them. Here, `stage` means only the piece after `freeze`, which makes
-/// the destination ready. `publish` is not logged: it stands for the time after the activation, in
-/// which the coordinator publishes the new owner and the source drops its keys.
+/// The steps of a move, as the log names them. The log shows `stage` for every piece (batch of
+/// keys), but here it means only the piece after `freeze`, which makes the destination ready.
+/// `publish` is not logged: it stands for the time after the activation, in which the coordinator
+/// publishes the new owner and the source drops its keys.
 const STEPS: [&str; 8] =
     ["import", "export", "copy", "freeze", "stage", "release", "activate", "publish"];
 
-/// After this many moves in which a step was missed, the leader is killed wherever the move is.
+/// How many moves are tried to hit one step. In the last attempt, the leader is killed even if the
+/// move is at another step.
 const ATTEMPTS_MAX: usize = 8;
 
 /// The index of the coordinator. Slots move back and forth between the other two clusters.
@@ -51,7 +55,8 @@ fn a_move_ends_by_itself_whichever_leader_is_killed_at_whichever_step() {
     });
     let load = ClientLoad::start(&array, 4);
     let mut destination = 1;
-    // After this change, each further one exchanges the weights of the same two clusters.
+    // Give one cluster a double weight first. Each later change then swaps the weights of clusters
+    // 1 and 2.
     array.wait_moved(begin_move(&array, &map_with_heavy(&array, destination)));
     let mut hits = 0;
     let kills = number_from_env("KILLS", STEPS.len());
@@ -73,7 +78,7 @@ fn a_move_ends_by_itself_whichever_leader_is_killed_at_whichever_step() {
 }
 
 /// Where a move was when a leader was killed.
-struct Landing {
+struct KillReport {
     /// The last step that the destination had begun.
     step: &'static str,
     /// The states of the moving slots, as a follower of each cluster has applied them.
@@ -83,9 +88,9 @@ struct Landing {
     ended_after: Duration,
 }
 
-impl fmt::Display for Landing {
+impl fmt::Display for KillReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Landing { step, source, destination, ended_after } = self;
+        let KillReport { step, source, destination, ended_after } = self;
         write!(
             f,
             "landed at {step} (source {source}, destination {destination}); the move ended after \
@@ -102,7 +107,7 @@ fn move_and_kill(
     step: &'static str,
     victim: Victim,
     must_kill: bool,
-) -> Option<Landing> {
+) -> Option<KillReport> {
     let source = 3 - destination;
     let leaders: Vec<usize> = array.clusters.iter_mut().map(Cluster::wait_leader).collect();
     let map = map_with_heavy(array, destination);
@@ -114,19 +119,19 @@ fn move_and_kill(
         async move { client.set_shard_map(&map).await }
     });
 
-    let driver = log.wait_for(if step == "publish" { "activate" } else { step });
+    let importing_node = log.wait_for(if step == "publish" { "activate" } else { step });
     if step == "publish" {
-        let port = array.clusters[destination].ports()[driver];
+        let port = array.clusters[destination].ports()[importing_node];
         while states(port).contains("ready") {}
     }
-    array.clusters[destination].pause(driver);
+    array.clusters[destination].pause(importing_node);
     let landed = match log.last_step() {
         "activate" if step == "publish" => step,
         last => last,
     };
     let (cluster, node) = match victim {
         Victim::Source => (source, leaders[source]),
-        Victim::Destination => (destination, driver),
+        Victim::Destination => (destination, importing_node),
         Victim::Coordinator => (COORDINATOR, leaders[COORDINATOR]),
     };
     let kills = landed == step || must_kill;
@@ -137,9 +142,9 @@ fn move_and_kill(
     let states_at_follower =
         |cluster: usize, leader: usize| states(array.clusters[cluster].ports()[(leader + 1) % 3]);
     let source_states = states_at_follower(source, leaders[source]);
-    let destination_states = states_at_follower(destination, driver);
+    let destination_states = states_at_follower(destination, importing_node);
     if !kills || cluster != destination {
-        array.clusters[destination].resume(driver);
+        array.clusters[destination].resume(importing_node);
     }
 
     // The answer may be lost with the killed node, but the destination has the map already.
@@ -149,7 +154,7 @@ fn move_and_kill(
     let after = array.shard_map();
     assert!(map.slots().all().all(|slot| after.owner(slot) == map.target(slot)));
     array.clusters[cluster].start_node(node);
-    kills.then_some(Landing {
+    kills.then_some(KillReport {
         step: landed,
         source: source_states,
         destination: destination_states,

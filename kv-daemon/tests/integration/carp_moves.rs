@@ -82,7 +82,7 @@ fn three_clusters_become_four_and_three_again_under_load() {
 }
 
 /// Clients and watches that began before there was a shard map find the cluster that is added. The
-/// first cluster can then leave, although it is the only one that the clients were given.
+/// first cluster can then leave, although the clients were configured with only its addresses.
 #[test]
 fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let shape = Shape { members: 0, spares: 2, nodes_per_cluster: 1, slot_bits: 9 };
@@ -130,7 +130,8 @@ fn a_watch_reports_a_cluster_that_is_forgotten_and_goes_on() {
     assert_eq!(next().unwrap().unwrap().unwrap().key, key);
 }
 
-/// Lists and counts the fixed keys of all clusters again and again. Each must be there once.
+/// Lists and counts the fixed keys of all clusters again and again. Each key must appear exactly
+/// once.
 fn list_until_stopped(array: &Array, fixed: &[String], stop: &AtomicBool) {
     let client = array.new_client();
     let mut lists = 0;
@@ -189,7 +190,8 @@ impl Watch {
         Watch { received, has_seen_removal }
     }
 
-    /// Waits until the watch knows that it has all events of the cluster that was removed.
+    /// Waits until the removed cluster has told the watch about its removal. The watch then has all
+    /// events of that cluster.
     fn wait_for_removal(&self) {
         wait_until("the watch has seen the removal", || {
             self.has_seen_removal.load(Ordering::SeqCst)

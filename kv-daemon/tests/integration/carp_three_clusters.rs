@@ -3,8 +3,8 @@
 //! disturb the other clusters.
 //!
 //! `KEYS=100000 cargo test --release -p kv-daemon --test integration carp_three_clusters --
-//! --nocapture` writes that many keys, checks that the share of each cluster is correct within 2 %,
-//! and prints times and shares.
+//! --nocapture` writes that many keys, checks that each cluster's key count is within 2 % of its
+//! expected share, and prints times and shares.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,12 +21,12 @@ use kv_service::request::{Answer, Outcome};
 use serde_json::{Value, json};
 
 const CLUSTERS: [&str; 3] = ["a", "b", "c"];
-/// Nodes of each cluster.
+/// The number of nodes in each cluster.
 const NODES: usize = 3;
 /// The number of threads that read and write at the same time.
 const WORKERS: usize = 12;
-/// The number of writers while a leader is killed: two for each of the seven pairs of owning
-/// cluster and contacted cluster in [`kill_a_leader`].
+/// The number of writers while a leader is killed: [`kill_a_leader`] uses seven combinations of the
+/// cluster that owns a key and the cluster that receives the write, with two writers each.
 const WRITERS: usize = 14;
 /// How long the load runs before a leader is killed.
 const LOAD_BEFORE_KILL: Duration = Duration::from_secs(1);
@@ -322,9 +322,9 @@ fn transactions_belong_to_one_cluster(clusters: &ThreeClusters, map: &ShardMap) 
     for port in &clusters.ports {
         let done = txn(*port, json!([put("{tag}/1"), {"list": {"prefix": "{tag}/"}}]));
         assert_eq!(done.json()["results"][1]["list"]["count"], 1, "{port}: {}", done.text());
-        let apart = txn(*port, json!([put(&of_a), put(&of_b)]));
+        let spans_clusters = txn(*port, json!([put(&of_a), put(&of_b)]));
         let owners = json!({"a": [&of_a], "b": [&of_b]});
-        assert_eq!((apart.status, &apart.json()["owners"]), (409, &owners), "{}", apart.text());
+        assert_eq!((spans_clusters.status, &spans_clusters.json()["owners"]), (409, &owners), "{}", spans_clusters.text());
         let mixed = txn(*port, json!([put(&of_a), {"delete": {"prefix": "t"}}]));
         assert!(mixed.status == 400 && mixed.text().contains("{tag}"), "{}", mixed.text());
     }
@@ -410,8 +410,8 @@ fn kill_a_leader() -> OtherClusters {
     let before: Vec<(u64, String)> = (0..3).map(|cluster| clusters.leader_of(cluster)).collect();
 
     // Write the keys of each cluster through its own nodes and through those of the others. The
-    // victim (the cluster whose leader is killed) is sent only its own keys, because clients of the
-    // killed node see errors for all keys.
+    // victim (the cluster whose leader is killed) is sent only its own keys. Otherwise, writes for
+    // other clusters would fail just because they were sent to the killed node.
     let pairs = (0..3).flat_map(|owner| (0..3).map(move |through| (owner, through)));
     let pairs = pairs.filter(|(owner, through)| *through != victim || *owner == victim);
     let writers: Vec<Writer> = pairs

@@ -15,7 +15,7 @@ fn start_server(sandbox: &Sandbox, flags: &[&str]) -> Daemon {
     daemon
 }
 
-fn keys_below(daemon: &Daemon, prefix: &str) -> u64 {
+fn keys_with_prefix(daemon: &Daemon, prefix: &str) -> u64 {
     let counted = daemon.get(&format!("/kv?prefix={prefix}&count")).unwrap().json();
     counted["count"].as_u64().unwrap()
 }
@@ -62,7 +62,7 @@ fn bench_counts_what_the_server_did() {
         "--json",
     ];
     let ran = kv(&args).json();
-    assert_eq!(keys_below(&daemon, "bench/"), 70);
+    assert_eq!(keys_with_prefix(&daemon, "bench/"), 70);
     assert_eq!((&ran["missing"], &ran["writes"]["requests"]), (&0.into(), &0.into()));
     // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or counted
     // as not started.

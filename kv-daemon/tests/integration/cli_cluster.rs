@@ -37,7 +37,7 @@ fn a_member_that_does_not_answer_is_reported() {
                 line.last()?.contains(problem).then(|| (shown.code, line.join("\t")))
             });
             assert_eq!(shown.0, Some(8), "{shown:?}");
-            assert!(shown.1.contains("\tfalse\t-\t"), "figures of a silent member: {shown:?}");
+            assert!(shown.1.contains("\tfalse\t-\t"), "outdated numbers are shown: {shown:?}");
         }
         // The nodes that were not named on the command line are checked too.
         let health = kv_at(&cluster, asked, &["--timeout", "2s", "health"]);

@@ -75,7 +75,7 @@ fn json_has_stable_fields() {
     assert_eq!(empty, json!({"items": [], "count": 0, "more": false}));
 }
 
-/// `kv delete --prefix` deletes more keys than the server will delete in one request.
+/// `kv delete --prefix` works even if there are more keys than the server deletes in one request.
 #[test]
 fn any_number_of_keys_with_a_prefix_is_deleted() {
     let node = Node::start();
@@ -158,8 +158,8 @@ fn each_outcome_has_its_exit_code() {
     assert_eq!(kv(&["-p", &port, "put", "foreign", "v"]).code, Some(6), "the outcome is unknown");
 }
 
-/// Regression: `kv lease keepalive` used to exit when no server was available for `--timeout`,
-/// although the lease could live much longer.
+/// Regression: `kv lease keepalive` used to exit when no server had been available for as long as
+/// `--timeout`, although the lease could live much longer.
 #[test]
 fn a_lease_is_renewed_until_it_has_ended() {
     let fake = FakeServer::start(|request, earlier| match request.path() {

@@ -33,7 +33,7 @@ fn up_starts_nodes_and_down_stops_them() {
     assert_eq!(dir.dev(&["down"]).code, Some(0), "a second `down` is not an error");
     assert!(dir.state()["supervisor"].is_null());
 
-    // Clusters in the same directory continue with their data, on the same ports.
+    // Another `up` in the same directory restarts the clusters with their data, on the same ports.
     let again = dir.dev(&["up", "--detach"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     assert_eq!(kv(&["-p", &port_text, "get", "color"]).text(), "blue");

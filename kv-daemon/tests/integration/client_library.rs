@@ -17,7 +17,7 @@ use serde_json::json;
 fn client(servers: &[String]) -> Client {
     let servers = servers.iter().map(|url| url.parse().expect("a URL")).collect();
     let mut settings = Settings::new(servers);
-    // Long enough that no test reaches it.
+    // A timeout so long that no test reaches it.
     settings.timeout = Duration::from_secs(20);
     Client::new(settings)
 }
@@ -80,7 +80,8 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
     client.put(b"k", "v", Precondition::Always).await.unwrap();
     assert_ne!(other.requests("/kv/k").last().unwrap().header("idempotency-key"), first);
 
-    // The first attempt may have been applied, and no later answer says that it was not.
+    // The first attempt may have been applied. A later `not_applied` refers only to its own
+    // attempt, so the outcome stays unknown.
     let refuses = FakeServer::start(|_, earlier| match earlier {
         0 => Reaction::Close,
         _ => problem(429, "busy", Some("not_applied")),
@@ -313,7 +314,8 @@ async fn outdated_redirects_are_retried_with_pauses_until_the_timeout() {
     assert!(server.requests("/kv/k").len() < 10);
 }
 
-/// Repeating the write is safe, because the answers stored for retries move with their slot.
+/// Repeating the write is safe, because the answers that a cluster stores for deduplication move
+/// with their slot.
 #[tokio::test]
 async fn a_write_with_unknown_outcome_is_repeated_at_the_new_owner() {
     let server = redirecting_to_itself(|earlier, moved| match earlier {

@@ -229,8 +229,8 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }
 
-/// For its first 1.5 s, a new node listens for a cluster that expects it. Regression: the example
-/// request that the node prints used to fail during that time.
+/// Before it forms its own cluster, a new node waits (here 1.5 s) in case an existing cluster
+/// contacts it. Regression: the example request that the node prints used to fail during that time.
 #[test]
 fn the_first_request_to_a_new_node_is_served() {
     let sandbox = Sandbox::new();
@@ -263,7 +263,8 @@ fn leadership_is_transferred_on_request() {
     assert_ne!(leader, follower);
     cluster.put(follower, "/kv/color", b"blue");
 
-    // A paused node cannot take over. The request ends before the leader gives up.
+    // A paused node cannot take over. The request times out before the leader abandons the
+    // transfer.
     cluster.pause(follower);
     let transfer = Request::post("/cluster/leader?timeout=1ms", body.as_bytes());
     let answer = cluster.call(leader, &transfer);

@@ -1,7 +1,7 @@
 //! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the
-//! file and the offset, and changes nothing on disk. A member of a cluster is replaced by a new
-//! node, which starts beside the damaged data. A torn write at the end is removed and the node
-//! starts.
+//! file and the offset, and changes nothing on disk. A damaged member of a larger cluster is
+//! instead replaced by a new node, whose directory is created next to the damaged one. A torn write
+//! at the end of the log is removed and the node starts.
 //!
 //! `docs/disk-format.md` describes the format. The numbered pitfalls are listed in `docs/raft.md`.
 
@@ -197,7 +197,7 @@ fn replacement(data: &Path) -> PathBuf {
     PathBuf::from(format!("{}.replacement", data.display()))
 }
 
-/// The directories with the damaged data of a node that was replaced.
+/// The `.damaged-TIME` directories, which keep the damaged data of a replaced node.
 fn kept(data: &Path) -> Vec<PathBuf> {
     let prefix = format!("{}.damaged-", data.display());
     let entries = fs::read_dir(data.parent().expect("a parent directory")).expect("a directory");

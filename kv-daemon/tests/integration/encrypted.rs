@@ -39,7 +39,7 @@ fn assert_refuses(setup: &Setup, flags: Vec<String>, part: &str) {
     let (exit, daemon) = Setup { flags, ..setup.clone() }.run();
     assert_eq!(exit, Exit::Code(12), "{}", daemon.stderr());
     assert!(daemon.stderr().contains(part), "{part:?} is missing: {}", daemon.stderr());
-    assert_eq!(before, contents(&setup.data), "nothing was changed");
+    assert_eq!(before, contents(&setup.data), "something on disk was changed");
 }
 
 #[test]

@@ -198,7 +198,8 @@ fn kv_prints_the_same_over_grpc() {
     }
     let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = format!("{},127.0.0.1:{port}", hung.local_addr().unwrap());
-    // `kv` gives the hung server half of the timeout, so the usual one would make this test slow.
+    // `kv` gives the hung server half of the timeout, so the tests' usual long timeout would make
+    // this test slow.
     let put = kv(&["--timeout", "20s", "-s", &servers, "--protocol", "grpc", "put", "a", "1"]);
     assert_eq!(put.code, Some(0));
     let metrics = grpc.get("/metrics");

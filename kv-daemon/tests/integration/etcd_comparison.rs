@@ -17,7 +17,7 @@ use crate::support::random::Random;
 
 /// At most 12 keys, because etcd's sort is stable only up to 12 items.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff"];
-/// The id of the lease that puts in transactions use. This lease is never revoked.
+/// The id of a lease that is never revoked. Put operations inside transactions use it.
 const LASTING_LEASE: i64 = 99;
 
 #[test]
@@ -54,7 +54,7 @@ fn random_operations_have_the_same_results() {
         }
     }
     println!("revision {}, {errors:#?}", operations.revision);
-    assert!(9 <= errors.len() && 1000 < operations.revision, "the operations do too little");
+    assert!(9 <= errors.len() && 1000 < operations.revision, "too few writes or kinds of error");
 }
 
 fn ask_gateway(connection: &mut Connection, path: &str, request: &Value) -> Value {
@@ -105,7 +105,7 @@ fn ask(grpc: &Grpc, path: &str, request: Value) -> Value {
     }
 }
 
-/// Replaces ids and times, and sorts the lists that etcd returns in no fixed order.
+/// Replaces ids and times with null, and sorts the lists that etcd returns in no fixed order.
 fn comparable(mut json: Value) -> Value {
     let has_time_left = json.get("grantedTTL").is_some();
     for (name, value) in json.as_object_mut().unwrap() {

@@ -17,6 +17,7 @@ use crate::support::one_node::OneNode;
 use crate::support::random::Random;
 use crate::support::{TIMEOUT, wait_until};
 
+// HTTP/2 frame types, followed by the flag `END_HEADERS`.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
@@ -33,7 +34,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// The HTTP/2 frames that start a gRPC call and send `data`, without ending the stream.
 fn call(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
     let path = format!("/etcdserverpb.{method}");
-    // POST, http, the path and the content type, encoded with indexes into the HPACK static table.
+    // The headers are the method (POST), the scheme (http), the path and the content type. They are
+    // encoded with indexes into the HPACK static table.
     let headers =
         [&[0x83, 0x86, 4, path.len() as u8], path.as_bytes(), b"\x0f\x10\x10application/grpc"];
     [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()

@@ -101,7 +101,8 @@ fn a_token_sees_only_its_own_keys_and_only_while_it_is_valid() {
 
     std::fs::write(&file, only_writer).unwrap();
     wait_until("the stream of the removed token ends", || events.next().is_none());
-    // The browser's own dialog for a password is suppressed only for scripts.
+    // A `Basic` challenge makes a browser open its own password dialog. Only requests from scripts
+    // get `Bearer` instead.
     let challenge = |headers| node.ask("GET", "/events", headers, b"");
     assert!(challenge(&[]).header("www-authenticate").starts_with("Basic"));
     assert_eq!(challenge(&["X-Requested-With: fetch"]).header("www-authenticate"), "Bearer");

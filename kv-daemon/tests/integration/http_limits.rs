@@ -9,21 +9,21 @@ use crate::support::http::{Connection, Request};
 use crate::support::one_node::OneNode;
 use crate::support::{TIMEOUT, wait_for, wait_until};
 
-const SHORT: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[test]
 fn a_client_that_never_completes_its_headers_is_disconnected() {
-    let node = OneNode::start_with("", |config| config.http.head_timeout = SHORT);
+    let node = OneNode::start_with("", |config| config.http.head_timeout = SHORT_TIMEOUT);
     let mut slow = node.connect();
     slow.send(b"GET /health HTTP/1.1\r\nhost: te").unwrap();
     let mut healthy = node.connect();
-    assert!(slow.wait_closed(), "its headers were never complete");
+    assert!(slow.wait_closed(), "the slow client was not disconnected");
     assert_eq!(healthy.call(&Request::get("/livez")).unwrap().status, 200);
 }
 
 #[test]
 fn an_idle_connection_is_closed() {
-    let node = OneNode::start_with("", |config| config.http.idle_timeout = SHORT);
+    let node = OneNode::start_with("", |config| config.http.idle_timeout = SHORT_TIMEOUT);
     let mut client = node.connect();
     assert_eq!(client.call(&Request::get("/livez")).unwrap().status, 200);
     assert!(client.wait_closed());
@@ -31,7 +31,7 @@ fn an_idle_connection_is_closed() {
 
 #[test]
 fn a_body_that_stalls_is_refused_with_408() {
-    let node = OneNode::start_with("", |config| config.http.body_timeout = SHORT);
+    let node = OneNode::start_with("", |config| config.http.body_timeout = SHORT_TIMEOUT);
     let mut client = node.connect();
     client.send(b"PUT /kv/a HTTP/1.1\r\nhost: test\r\ncontent-length: 10\r\n\r\n12345").unwrap();
     let reply = client.receive("PUT").unwrap();
@@ -43,7 +43,7 @@ fn a_body_that_stalls_is_refused_with_408() {
 #[test]
 fn a_connection_above_the_limit_is_refused_with_503() {
     let node = OneNode::start_with("", |config| config.http.connections_max = 2);
-    // Connections from the start of the node may still be closing, so retry.
+    // Connections that the test opened while the node was starting may still be closing, so retry.
     let mut held: Vec<Connection> = Vec::new();
     wait_until("two connections are held", || {
         let mut client = node.connect();

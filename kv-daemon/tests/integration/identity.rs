@@ -102,7 +102,7 @@ fn a_directory_of_a_node_with_another_name_is_refused() {
     other.name = "node2".to_owned();
     let before = contents(&other.data);
     assert_refuses(&other, 12, &["node1", "node2"]);
-    assert_eq!(before, contents(&other.data), "nothing was changed");
+    assert_eq!(before, contents(&other.data), "something on disk was changed");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_log_of_another_node_is_refused() {
     copy(&one.setup().data.join("wal"), &setup.data.join("wal"));
     let before = contents(&setup.data);
     assert_refuses(setup, 12, &["wal/"]);
-    assert_eq!(before, contents(&setup.data), "nothing was changed");
+    assert_eq!(before, contents(&setup.data), "something on disk was changed");
 }
 
 /// Another node's snapshot is refused in two cases: under a file name that this node's log does not
@@ -142,12 +142,12 @@ fn a_snapshot_of_another_node_is_refused() {
     fs::copy(&foreign, &unknown).expect("the snapshot can be copied");
     let before = contents(&setup.data);
     assert_refuses(setup, 12, &["snap/"]);
-    assert_eq!(before, contents(&setup.data), "nothing was changed");
+    assert_eq!(before, contents(&setup.data), "something on disk was changed");
     fs::remove_file(&unknown).expect("the snapshot can be removed");
     fs::copy(&foreign, &own).expect("the snapshot can be copied");
     let before = contents(&setup.data);
     assert_refuses(setup, 12, &["snap/"]);
-    assert_eq!(before, contents(&setup.data), "nothing was changed");
+    assert_eq!(before, contents(&setup.data), "something on disk was changed");
 }
 
 #[test]
@@ -180,12 +180,12 @@ fn a_directory_of_a_later_version_is_refused_and_not_changed() {
     fs::write(&file, meta).expect("META can be written");
     let before = contents(&setup.data);
     assert_refuses(setup, 14, &["META", "77"]);
-    assert_eq!(before, contents(&setup.data), "nothing was changed");
+    assert_eq!(before, contents(&setup.data), "something on disk was changed");
 }
 
-/// Two clusters use the same addresses, one after the other. A node of the old cluster finds nodes
-/// of the new one at the addresses of its peers. Neither side changes, and the node reports both
-/// cluster ids.
+/// Two clusters use the same addresses, one after the other. A node of the old cluster then finds
+/// nodes of the new one at the addresses of its peers. Neither cluster's state changes, and the
+/// node reports both cluster ids.
 #[test]
 fn peers_of_another_cluster_are_reported_and_change_nothing() {
     let mut cluster = Cluster::start(3, &[]);

@@ -20,8 +20,8 @@ const VALUE_BYTES: usize = 256;
 const KEY_BYTES: usize = 16;
 
 const CLIENTS: usize = 8;
-/// Each client starts a write at these intervals: together 200 per second. The rate is low, so that
-/// a busy machine keeps up, and the latency shows the effect of the new nodes.
+/// The time between two writes of one client. All clients together write 200 times per second. Even
+/// a busy machine keeps up with that, so any extra latency is caused by the new nodes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
 #[test]

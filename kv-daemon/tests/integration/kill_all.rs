@@ -25,9 +25,9 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize) {
     load.check();
 }
 
-/// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, so this finds only
-/// acknowledged entries that were never written. The sync is tested in
-/// `raft-core/tests/integration/node_single.rs`. For a long run:
+/// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, even without a sync.
+/// So this test detects an entry that was acknowledged but never written, and not one that was
+/// never synced. Syncing is tested in `raft-core/tests/integration/node_single.rs`. For a long run:
 /// `ROUNDS=50 cargo test --release -p kv-daemon --test integration kill_all -- --nocapture`.
 #[test]
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {

@@ -1,5 +1,5 @@
-//! Tests that `load::check`, which verifies the recorded requests and answers at the end of a load
-//! test, finds every kind of wrong answer. The checkers themselves are tested in
+//! `load::check` verifies the recorded requests and answers at the end of a load test. These tests
+//! check that it finds every kind of wrong answer. The checkers themselves are tested in
 //! `sim-tests/tests/kv_checkers.rs`.
 
 use crate::support::load::check;

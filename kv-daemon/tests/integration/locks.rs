@@ -1,7 +1,7 @@
 //! `kv lock` while leaders are killed.
 //!
-//! `LOCKS=20 KILLS=20 cargo test --release -p kv-daemon --test integration locks -- --nocapture` is
-//! the long form.
+//! `LOCKS=20 KILLS=20 cargo test --release -p kv-daemon --test integration locks -- --nocapture`
+//! runs a longer version.
 
 use std::fs;
 use std::process::{Child, Stdio};

@@ -1,6 +1,6 @@
-//! All tests of the daemon, the client library and the command line that need a running node, as
-//! one program, so that shared code is compiled and linked once. Run the tests of one file with
-//! `cargo test --test integration membership::`.
+//! All tests of the daemon, the client library and the command line that need a running node. They
+//! form one test program, so that shared code is compiled and linked only once. Run the tests of
+//! one file with `cargo test --test integration membership::`.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]
 

@@ -1,5 +1,5 @@
 //! Nodes join a running cluster, are replaced after their disk was lost, move to other addresses,
-//! and leave: real processes, with the commands that an operator types.
+//! and leave. The tests use real processes and the commands that an operator types.
 
 use std::fs;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ fn a_node_that_has_lost_its_disk_takes_its_place_again() {
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
     put_all(&cluster, 0, 50);
-    // Node 0 is included because its command line names no other node.
+    // Node 0 is a special case worth testing: its command line names no other node.
     for lost in [1, 0] {
         cluster.kill(lost);
         let data = cluster.setup(lost).data.clone();
@@ -107,7 +107,7 @@ fn all_disks_are_replaced_one_after_the_other() {
     check_all(&cluster, 0, 50);
 }
 
-/// The first node lost its disk, and starts long before the others. It cannot know that it had a
+/// The first node has lost its disk, and starts before the others. It cannot know that it had a
 /// cluster, but reports the mistake as soon as the other members contact it.
 #[test]
 fn a_node_that_started_alone_by_mistake_is_not_ready() {

@@ -2,7 +2,7 @@
 //! `kill -9`. No acknowledged write is lost, no read is stale, and writes continue after a short gap.
 //!
 //! `MEMBERSHIP_ROUNDS=50 cargo test -p kv-daemon --test integration membership_load -- --nocapture`
-//! prints the longest gap of each round.
+//! prints, for each round, the longest time without an acknowledged write.
 
 use std::fs;
 use std::thread;
@@ -22,18 +22,18 @@ fn members_are_replaced_under_load() {
     cluster.wait_voters(&[0, 1, 2]);
     let load = Load::start(&cluster.ports());
     let mut random = Random::new(1);
-    let mut outside = 3;
+    let mut non_member = 3;
     let mut gaps = Vec::new();
     for round in 1..=number_from_env("MEMBERSHIP_ROUNDS", 3) {
         let began = Instant::now();
-        let members = cluster.others(outside);
-        let how = match cluster.setup(outside).data.exists() {
+        let members = cluster.others(non_member);
+        let how = match cluster.setup(non_member).data.exists() {
             true if random.below(2) == 0 => {
-                add_again_with_its_data(&mut cluster, outside, members[0]);
+                add_again_with_its_data(&mut cluster, non_member, members[0]);
                 "with its data"
             }
             _ => {
-                join_with_an_empty_directory(&mut cluster, outside, members[0]);
+                join_with_an_empty_directory(&mut cluster, non_member, members[0]);
                 "with an empty directory"
             }
         };
@@ -53,19 +53,19 @@ fn members_are_replaced_under_load() {
         let name = |i: usize| cluster.name(i);
         let role = if removed == leader { ", the leader" } else { "" };
         let killed = killed.map(|i| format!(", {} killed", name(i))).unwrap_or_default();
-        let (added, removed_name) = (name(outside), name(removed));
+        let (added, removed_name) = (name(non_member), name(removed));
         println!(
             "round {round}: {added} added {how}{killed}, {removed_name} removed{role}; longest gap {gap:.0?}"
         );
         gaps.push(gap);
-        outside = removed;
+        non_member = removed;
     }
     gaps.sort();
     let median = gaps.get(gaps.len() / 2).copied().unwrap_or(Duration::ZERO);
     let longest = gaps.last().copied().unwrap_or(Duration::ZERO);
     println!("longest gaps of {} rounds: median {median:.0?}, longest {longest:.0?}", gaps.len());
-    let member = cluster.others(outside)[0];
-    join_with_an_empty_directory(&mut cluster, outside, member);
+    let member = cluster.others(non_member)[0];
+    join_with_an_empty_directory(&mut cluster, non_member, member);
     cluster.wait_voters(&[0, 1, 2, 3]);
     load.check();
 }

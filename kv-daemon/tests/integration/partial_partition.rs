@@ -1,6 +1,6 @@
 //! Some pairs of nodes cannot reach each other, but one node reaches all. The cluster serves again
-//! after a few election timeouts. These are the cases of the OmniPaxos paper (EuroSys 2023) in which
-//! some implementations of Raft stop for as long as the partition lasts.
+//! after a few election timeouts. The scenarios are from the OmniPaxos paper (EuroSys 2023). In
+//! them, some Raft implementations make no progress until the partition ends.
 //!
 //! `PARTITION_ROUNDS=20 cargo test -p kv-daemon --test integration partial_partition -- --nocapture
 //! --test-threads=1` prints how long the recovery takes.

@@ -54,7 +54,8 @@ fn a_follower_that_was_disconnected_catches_up() {
         wait_for("the follower has what it missed", || {
             value_at(cut).filter(|value| before <= *value)
         });
-        // TCP would retransmit 5 s after a cut of 7 s, and 23 s after a cut of 28 s.
+        // For comparison: TCP's next retransmission would come 5 s after the end of a 7 s outage,
+        // and 23 s after the end of a 28 s outage.
         println!("cut off for {seconds} s, back after {:?}", healed.elapsed());
 
         // The follower is part of the majority again: writes succeed without the other follower.

@@ -80,8 +80,8 @@ fn a_paused_follower_causes_no_election_and_catches_up() {
     let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
     let follower = cluster.others(leader)[0];
     cluster.pause(follower);
-    // Longer than the longest random election timeout, so that the follower's timer has expired
-    // when it resumes.
+    // Sleep longer than the longest randomized election timeout, so that the follower's timer has
+    // expired when it resumes.
     thread::sleep(Duration::from_millis(3_500));
     load.wait_acknowledged();
     cluster.resume(follower);

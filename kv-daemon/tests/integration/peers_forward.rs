@@ -12,7 +12,7 @@ use kv_service::call::Forwarded;
 use kv_service::request::Answer;
 use raft_core::types::{ClusterId, NodeId};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn revision_of(forwarded: Forwarded) -> u64 {
     match forwarded {
@@ -21,15 +21,15 @@ fn revision_of(forwarded: Forwarded) -> u64 {
     }
 }
 
-/// The fake service answers with the length of the value, so an answer to another request would be
-/// noticed.
+/// The fake service answers with the length of the value, so the test notices if a request gets the
+/// answer to another one.
 #[test]
 fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
     let (one, two) = pair();
     let hold = two.service.hold_answers();
     // Some values are larger than 64 KiB and are sent on another connection.
     let sizes: Vec<usize> = (0..300).map(|n| if n % 50 == 7 { 70_000 + n } else { n }).collect();
-    let calls: Vec<_> = sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG)).collect();
+    let calls: Vec<_> = sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG_TIMEOUT)).collect();
     wait_until("all requests have arrived", || two.service.calls().len() == 300);
     assert!(calls.iter().all(|call| !call.is_finished()));
     hold.notify_waiters();
@@ -45,13 +45,13 @@ fn nothing_was_sent_to_a_node_that_cannot_be_reached() {
     let (one, mut two) = pair();
     two.kill();
     for size in [10, 100_000] {
-        let call = one.forward(NodeId(2), put(size), LONG);
+        let call = one.forward(NodeId(2), put(size), LONG_TIMEOUT);
         assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
     }
     // A node that is not a member has no known address.
-    let call = one.forward(NodeId(9), put(1), LONG);
+    let call = one.forward(NodeId(9), put(1), LONG_TIMEOUT);
     assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
-    let to_itself = one.forward(NodeId(1), put(1), LONG);
+    let to_itself = one.forward(NodeId(1), put(1), LONG_TIMEOUT);
     assert_eq!(one.block_on(to_itself).expect("no panic"), Forwarded::NothingSent);
 }
 
@@ -72,7 +72,7 @@ fn nothing_was_sent_to_a_node_that_refused_the_stream() {
     };
     let one = start(1, CLUSTER);
     let two = start(2, ClusterId(0xf0));
-    let call = one.forward(NodeId(2), put(10), LONG);
+    let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
     assert_eq!(one.block_on(call).expect("no panic"), Forwarded::NothingSent);
     assert!(one.peers.stats()[0].problem.is_some());
     assert!(two.service.calls().is_empty());
@@ -83,11 +83,11 @@ fn nothing_was_sent_to_a_node_that_refused_the_stream() {
 fn a_request_sent_before_the_leader_died_is_reported_as_broken() {
     let (one, mut two) = pair();
     two.service.hold_answers();
-    let call = one.forward(NodeId(2), put(10), LONG);
+    let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
     wait_until("the leader has the request", || two.service.calls().len() == 1);
     two.kill();
     assert_eq!(one.block_on(call).expect("no panic"), Forwarded::Broken);
-    let next = one.forward(NodeId(2), put(10), LONG);
+    let next = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
     assert_eq!(one.block_on(next).expect("no panic"), Forwarded::NothingSent);
 }
 

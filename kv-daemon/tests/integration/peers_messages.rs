@@ -311,7 +311,8 @@ fn malformed_requests_are_refused_with_a_reason() {
 }
 
 /// The core sends two answers together, the first for a stream and the second for an HTTP request.
-/// The first must be written although no other message for that stream follows.
+/// The first answer must be flushed to its stream, although no further message for that stream
+/// follows.
 #[test]
 fn an_answer_on_a_stream_is_sent_although_an_http_response_follows() {
     let nodes = nodes(2, |_| Box::new(|_| None));

@@ -119,7 +119,8 @@ fn dead_connections_are_replaced_after_a_partition() {
 
     proxies.iter().for_each(|proxy| proxy.cut());
     let stuck = follower.forward(NodeId(1), put(11), long);
-    // At the sixth error, the follower has heard nothing from the leader for more than two seconds.
+    // Wait for six answer timeouts (400 ms each). By then the follower has heard nothing from the
+    // leader for more than two seconds.
     wait_until("heartbeats go unanswered", || {
         thread::sleep(Duration::from_millis(20));
         leader.send(message(1, 2, id(), heartbeat(2)));

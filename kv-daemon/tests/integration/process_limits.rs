@@ -2,7 +2,8 @@
 //! clients are.
 //!
 //! `IDLE_CLIENTS=10000 SLOW_CLIENTS=1000 cargo test --release -p kv-daemon --test integration
-//! idle_and_slow -- --nocapture` prints the latency of writes without and with these clients.
+//! idle_and_slow -- --nocapture` prints the write latency before and while these clients are
+//! connected.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;

@@ -14,7 +14,7 @@ use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
 /// `kv recover` adds this number to every revision.
-const RAISED_BY: u64 = 1 << 32;
+const REVISIONS_RAISED_BY: u64 = 1 << 32;
 
 /// Runs `kv recover` on these directories and returns its exit code and output.
 fn recover(dirs: &[&Path], flags: &[&str]) -> KvOutput {
@@ -81,7 +81,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     cluster.start_node(0);
     cluster.daemon(0).wait_ready();
     check_keys(&cluster, 0);
-    assert_eq!(revision(ports[0], "49"), revision_before + RAISED_BY);
+    assert_eq!(revision(ports[0], "49"), revision_before + REVISIONS_RAISED_BY);
     let condition = format!("If-Match: \"{revision_before}\"");
     let (headers, put) = ([condition.as_str()], Request::put("/kv/49", b"x"));
     assert_eq!(cluster.call(0, &put.with(&headers)).status, 412, "old revisions must not match");

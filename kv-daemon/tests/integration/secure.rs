@@ -324,8 +324,8 @@ fn certificates_are_renewed_under_load() {
     // Three clients fail: one has no certificate, one does not trust the node's authority, and one
     // uses no TLS.
     let url = format!("https://127.0.0.1:{port}");
-    // In TLS 1.3 the refusal arrives after the handshake: before the request is sent (exit code 3)
-    // or after it (exit code 6).
+    // In TLS 1.3, a client without a certificate learns of the refusal only after the handshake.
+    // That may be before it sends the request (exit code 3) or after (exit code 6).
     let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
     assert!(matches!(refused.code, Some(3 | 6)) && refused.out.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));

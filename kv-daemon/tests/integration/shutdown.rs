@@ -75,8 +75,8 @@ fn a_follower_stops_without_an_election() {
 }
 
 /// A stopping leader waits only about a second for its successor, and two seconds for requests in
-/// progress. On a busy machine this can be too short. If the leader's log reports that, the test
-/// tries again.
+/// progress. On a busy machine this can be too short. If the leader logs that either wait timed
+/// out, the test tries again.
 #[test]
 fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
     // The timeout is long, so that the new leader comes from a transfer and not from an election.

@@ -163,7 +163,7 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
 }
 
 /// The client reopens its watch again and again while nodes are killed. Each revision is one write
-/// here, so the events show whether any is missing, doubled or out of order.
+/// here, so the revisions show whether an event is missing, duplicated or out of order.
 #[test]
 fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, &[]);

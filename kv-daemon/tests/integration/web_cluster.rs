@@ -12,7 +12,7 @@ use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, number_from_env, wait_until};
 
 /// The statuses with which requests are refused during an election or a change of the members.
-const TRANSIENT: [&str; 3] = ["409", "503", "504"];
+const TRANSIENT_STATUSES: [&str; 3] = ["409", "503", "504"];
 
 /// Confirms the open dialog, and retries for as long as the change is refused.
 fn confirm(tab: &Tab<'_>) {
@@ -66,7 +66,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     confirm(&tab);
     cluster.wait_voters(&[0, 1, 2]);
     tab.wait_count(".member", 3);
-    browser.assert_clean_console(&TRANSIENT);
+    browser.assert_clean_console(&TRANSIENT_STATUSES);
 }
 
 /// `RATES_SECONDS=60` collects rates for longer, for the screenshot.

@@ -20,7 +20,8 @@ fn wait_value(tab: &Tab<'_>, value: &str) {
     tab.wait(&format!("document.querySelector('textarea').value == {}", json!(value)));
 }
 
-/// The write is repeated, because on a busy machine the test may miss a highlight.
+/// Writes `key` until the page highlights its row. One write may not be enough: on a busy machine
+/// the test can miss the brief highlight.
 fn write_until_highlighted(cluster: &Cluster, tab: &Tab<'_>, key: &str) {
     wait_until(&format!("{key} is highlighted"), || {
         cluster.put(0, &format!("/kv/{key}"), b"on");
@@ -204,7 +205,8 @@ fn cpu_percent(cluster: &mut Cluster, nodes: [usize; 2], writes: u32, seconds: u
     [0, 1].map(|node| 100.0 * (nanos(processes[node]) - before[node]) / elapsed)
 }
 
-/// Loads the page eleven times without the cache. Returns the times until it showed text, sorted.
+/// Loads the page eleven times without the cache. Returns the times to the first contentful paint,
+/// in milliseconds and sorted.
 fn first_paints(tab: &Tab<'_>) -> Vec<f64> {
     let load = |_| {
         tab.evaluate("window.isOld = true");

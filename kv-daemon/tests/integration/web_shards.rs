@@ -6,7 +6,8 @@ use crate::support::dev::DevDir;
 use crate::support::http::{Request, send_once};
 
 /// A script that counts the distinct colors in the leftmost pixel column of the slot map.
-const COLORS: &str = "new Set(new Uint32Array(document.querySelector('canvas').getContext('2d')
+const COUNT_COLORS: &str =
+    "new Set(new Uint32Array(document.querySelector('canvas').getContext('2d')
     .getImageData(0, 0, 1, 512).data.buffer).filter((_, y) => y % 4 == 0)).size";
 
 #[test]
@@ -16,7 +17,7 @@ fn the_clusters_their_slots_and_the_owner_of_a_key_are_shown() {
     let ports = dev.up(3, 1);
     let tab = browser.open_panel(ports[0], "shards");
     tab.wait_text("tr", "5,462");
-    assert_eq!(tab.evaluate(COLORS), 3);
+    assert_eq!(tab.evaluate(COUNT_COLORS), 3);
 
     let route = send_once(ports[1], &Request::get("/carp/route?key=color")).unwrap().json();
     tab.fill("[aria-label=Key]", "color");
@@ -54,8 +55,9 @@ fn a_cluster_is_added_and_its_slots_are_seen_to_move() {
     tab.fill("[name=urls]", &format!("http://{}", setup.address()));
     confirm();
     tab.wait_text("p", "0 of 4,096 slots moved, paused.");
-    // The stripes have the color of the new cluster, which serves no slot yet.
-    assert_eq!(tab.evaluate(COLORS), 4);
+    // The new cluster serves no slot yet, but the slots that will move to it are striped in its
+    // color.
+    assert_eq!(tab.evaluate(COUNT_COLORS), 4);
 
     tab.click("button", "Limit");
     tab.fill("[name=limit]", "0.03125");

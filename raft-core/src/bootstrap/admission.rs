@@ -11,11 +11,11 @@ use crate::types::{ClusterId, NodeId};
 
 /// How long a member must have been silent before a new node at the same address may replace it.
 /// The wait is short, because two nodes cannot listen at one address.
-const SILENT_AT_SAME_ADDRESS: Duration = Duration::from_secs(1);
+const SILENCE_MIN_SAME_ADDRESS: Duration = Duration::from_secs(1);
 /// How long a member must have been silent before a new node with the same name, but a different
 /// address, may replace it. The wait is long, because two nodes may have been given the same name
 /// by mistake, and the existing member may only be paused.
-const SILENT_ELSEWHERE: Duration = Duration::from_secs(30);
+const SILENCE_MIN_OTHER_ADDRESS: Duration = Duration::from_secs(30);
 
 /// Decides whether the node that sent `hello` may join, and in which role: as a voter if `votes` is
 /// set, otherwise as a reader (a member that never votes). If the node has the name or address of a
@@ -60,7 +60,8 @@ pub fn admit(
         return Ok((member, goal));
     };
     let is_at_same_address = canonical(&other.address) == canonical(&member.address);
-    let silent_min = if is_at_same_address { SILENT_AT_SAME_ADDRESS } else { SILENT_ELSEWHERE };
+    let silent_min =
+        if is_at_same_address { SILENCE_MIN_SAME_ADDRESS } else { SILENCE_MIN_OTHER_ADDRESS };
     let silent = silent_for(old);
     if silent < silent_min {
         return Err(format!(
@@ -93,8 +94,8 @@ pub struct MissingMajority {
 }
 
 /// Checks that a majority of the remaining voters has answered the leader since the request to
-/// remove `leaving` arrived. In the consensus core, a voter that died a moment ago still counts as
-/// reachable, so without this check the cluster could lose its majority.
+/// remove `leaving` arrived. The consensus core still counts a voter that died a moment ago as
+/// reachable. So without this check the cluster could lose its majority.
 pub fn check_removal(
     membership: &Membership,
     leaving: NodeId,

@@ -60,7 +60,7 @@ pub enum NodeState {
     },
     /// The node belongs to a cluster, and has stored the cluster id on disk.
     Formed {
-        /// The cluster.
+        /// The cluster's id.
         #[serde(with = "hex_id")]
         cluster: ClusterId,
     },

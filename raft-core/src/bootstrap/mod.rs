@@ -15,9 +15,9 @@
 //!
 //! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
 //! the result ([`node::form`](crate::node::form)). Most programs only need
-//! [`Node::open_member`](crate::node::Node::open_member), which does this for them. kv-daemon does
-//! it itself. The comments here name the flags of kv-daemon (`--peers`, `--join`, `--id`); a
-//! [`Wording`] sets the option names used in messages to operators.
+//! [`Node::open_member`](crate::node::Node::open_member), which does this for them. kv-daemon
+//! drives `Bootstrap` directly. The comments here name the flags of kv-daemon (`--peers`,
+//! `--join`, `--id`); a [`Wording`] sets the option names used in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the
@@ -57,7 +57,7 @@ pub fn formation_of(set: &[Identity]) -> Formation {
 }
 
 /// Returns the member list for a [`Hello`]. Pass the *committed* membership: a node that sees
-/// itself listed joins the cluster permanently, so that membership must never be rolled back.
+/// itself listed joins the cluster permanently, so the list must never be rolled back.
 pub fn identities_of(membership: &Membership) -> Vec<Identity> {
     let identity = |(node_id, member): (_, &Member)| Identity {
         node_id,

@@ -28,14 +28,14 @@ pub fn check_restart(
     let Some(member) = membership.member(me.node_id) else { return RestartCheck::default() };
     let moved = canonical(&member.address) != canonical(&me.address);
     let new_address = moved.then(|| me.address.clone());
-    let warning = difference(me, peers, membership, wording.peers)
-        .or_else(|| elsewhere(join, membership, wording.join));
+    let warning = peers_mismatch(me, peers, membership, wording.peers)
+        .or_else(|| join_mismatch(join, membership, wording.join));
     RestartCheck { warning, new_address }
 }
 
 /// A warning if none of the `--join` addresses belongs to a member: a node that has data cannot
 /// join another cluster.
-fn elsewhere(join: &[PeerSpec], membership: &Membership, setting: &str) -> Option<String> {
+fn join_mismatch(join: &[PeerSpec], membership: &Membership, setting: &str) -> Option<String> {
     let is_member = |peer: &PeerSpec| {
         membership
             .members()
@@ -53,8 +53,8 @@ fn elsewhere(join: &[PeerSpec], membership: &Membership, setting: &str) -> Optio
     ))
 }
 
-/// A warning that contains both lists, if `--peers` differs from the membership.
-fn difference(
+/// If `--peers` differs from the membership, returns a warning that lists both.
+fn peers_mismatch(
     me: &Identity,
     peers: &[PeerSpec],
     membership: &Membership,

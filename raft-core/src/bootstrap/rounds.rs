@@ -3,9 +3,10 @@
 //! in the time, and writes the decision to disk.
 //!
 //! If a node finds that its peers belong to a cluster already, it asks to be added to that cluster
-//! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if a member has
-//! its name or address: in that case the node is that member, restarted after losing its disk. It
-//! joins once it is on the list of members that a peer returns.
+//! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if the cluster
+//! lists a member with the node's own name or address. Such a match means that the node is that
+//! member, restarted after losing its disk. It joins once it is on the list of members that a peer
+//! returns.
 //!
 //! Several members may lose their disks together. They must not form a new cluster beside the
 //! existing one. So a fresh node waits for a while before it agrees to form a cluster, which gives
@@ -45,9 +46,9 @@ pub fn listen_time(election_timeout_min: Duration) -> Duration {
 #[derive(Debug)]
 pub struct Bootstrap {
     me: Identity,
-    /// Whether it may only join an existing cluster.
+    /// Whether this node may only join an existing cluster, and never forms one.
     pub(super) joins: bool,
-    /// Whether it forms a cluster of one if it knows no peer.
+    /// Whether this node forms a single-node cluster if it knows no peer.
     may_form_alone: bool,
     pub(super) wording: Wording,
     /// The node does not agree to form a cluster before this time, because a member of an existing
@@ -129,7 +130,7 @@ pub enum BootstrapDecision {
 impl Bootstrap {
     /// Starts to form a cluster with `peers`, or to join their cluster. For the duration `listen`,
     /// the node does not agree to form a new cluster, so that members of an existing cluster have
-    /// time to contact it; they contact a silent member about every second. `version` is the
+    /// time to contact it; they try to reach a silent member about once a second. `version` is the
     /// program's version, used in messages.
     pub fn new(
         me: Identity,
@@ -153,9 +154,9 @@ impl Bootstrap {
         Bootstrap::start(me, members, true, Time::NEVER, version, now)
     }
 
-    /// Never lets this node form a cluster, because it was a member of one: its data is in the
-    /// `damaged` directory. Several members may be damaged by one power failure, and together they
-    /// would otherwise form an empty cluster.
+    /// Prevents this node from ever forming a cluster, because it was already a member of one.
+    /// `damaged` names its old, damaged data directory. Several members may be damaged by one power
+    /// failure, and together they would otherwise form an empty cluster.
     pub fn replacing_damaged_dir(self, damaged: String) -> Bootstrap {
         Bootstrap { damaged: Some(damaged), listens_until: Time::NEVER, ..self }
     }
@@ -269,7 +270,7 @@ impl Bootstrap {
         let of_members = hellos
             .map(|(_, hello)| hello)
             .filter(|hello| matches!(hello.state, NodeState::Formed { .. }) && knows_us(hello));
-        // Members that have lost their data too cannot add anybody.
+        // A member that has also lost its data cannot add anybody.
         let is_fresh = |address: &str| {
             self.others().any(|(_, hello)| {
                 matches!(hello.state, NodeState::Fresh { .. })

@@ -125,8 +125,8 @@ impl FrameDecoder {
         }
         let whole = PREFIX_BYTES + len;
         let read = read_frame(&buffer[..whole]);
-        // `advance` instead of `split_to`: no part of the frame is kept, and `split_to` would make
-        // the buffer reference-counted for nothing.
+        // `advance` instead of `split_to`: no part of the frame is kept, and `split_to` would
+        // needlessly make the buffer reference-counted.
         buffer.advance(whole);
         read.map(Some)
     }

@@ -40,9 +40,9 @@ pub const HEAD_BYTES_MAX: usize = 16 << 20;
 /// The capacity to reserve for a head. Most heads fit: a heartbeat's head has 68 bytes.
 const HEAD_BYTES_USUAL: usize = 128;
 
-/// The highest term of a message, and the highest index of an entry or a snapshot. Anything higher
-/// is refused as malformed, so that incrementing a term or an index never overflows. No cluster
-/// gets that far: it would take 292 years at one increment per nanosecond.
+/// The highest term that a message may have, and the highest index that an entry or a snapshot may
+/// have. Anything higher is refused as malformed, so that incrementing a term or an index never
+/// overflows. No cluster gets that far: it would take 292 years at one increment per nanosecond.
 const PLAUSIBLE_MAX: u64 = u64::MAX / 2;
 
 const KIND_NOOP: u8 = 1;
@@ -61,8 +61,8 @@ pub fn encode_payload(payload: &Payload) -> (u8, Bytes) {
     }
 }
 
-/// Decodes a payload of this kind. A command holds on to `bytes` without copying, so do not pass a
-/// slice of a larger buffer: the whole buffer would stay in memory.
+/// Decodes a payload of this kind. A decoded command keeps `bytes` without copying it, so do not
+/// pass a slice of a larger buffer: the whole buffer would stay in memory.
 pub fn decode_payload(kind: u8, bytes: Bytes) -> Result<Payload, Malformed> {
     match kind {
         KIND_NOOP if bytes.is_empty() => Ok(Payload::Noop),

@@ -44,18 +44,19 @@ pub enum Event {
     Restored(LogPosition),
     /// A snapshot of our own state is durable, but the log does not refer to it yet.
     SnapshotWritten(SnapshotMeta),
-    /// The answer to a [`ChunkRequest`]; `None` when that snapshot cannot be read (any more).
+    /// The answer to a [`ChunkRequest`].
     Chunk {
         /// The request this answers.
         request: ChunkRequest,
-        /// Exactly the bytes asked for.
+        /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
         data: Option<Bytes>,
     },
-    /// The process of this peer has ended: the connection to it broke, *and* new ones were refused
-    /// on every address. This is only a hint: it shortens timeouts and decides nothing.
+    /// The process of this peer has ended: the connection to it broke, *and* new connections were
+    /// refused at each of its addresses. This is only a hint: it shortens timeouts, and safety does
+    /// not depend on it.
     PeerDown(NodeId),
-    /// Transfer leadership to this node, or to the most up-to-date follower. The result is in
-    /// [`Effects::transfers`].
+    /// Transfer leadership to the node `to`, or to the most up-to-date follower if `to` is `None`.
+    /// The result is in [`Effects::transfers`].
     Transfer {
         /// The node that is to lead.
         to: Option<NodeId>,
@@ -80,7 +81,7 @@ pub struct Effects {
     /// Messages that may be sent now.
     pub send: Vec<Message>,
     /// A durable snapshot to load into the state machine. When that is done, answer with
-    /// `Event::Restored`. Until then no entries are handed out to apply.
+    /// `Event::Restored`. Until then `apply` stays empty.
     pub restore: Option<SnapshotMeta>,
     /// Committed entries to apply, in log order, each once. Entries that the snapshot in `restore`
     /// covers are left out.
@@ -147,7 +148,7 @@ pub enum ProposalRefusal {
 /// Why a read was refused. A read changes nothing, so it may always be tried again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRefusal {
-    /// The read could not be confirmed, either by this node or by a known leader.
+    /// No leader confirmed the read: neither this node, nor a leader that it knows.
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -180,8 +181,8 @@ pub enum TransferFailure {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Adds a node as a learner. If its `goal` is to vote or to replace a voter, it is promoted
-    /// automatically once it has caught up. A cluster of one waits until two learners have caught
-    /// up.
+    /// automatically once it has caught up. In a cluster with a single voter, promotion waits until
+    /// two learners have caught up.
     Add {
         /// The node.
         id: NodeId,
@@ -241,7 +242,7 @@ pub enum MembershipRefusal {
         voters: usize,
         /// How many of them are needed for a quorum.
         needed: usize,
-        /// How many of them answer now.
+        /// How many of them are reachable now.
         reached: usize,
     },
     /// The node is stopping, or its disk has failed. Reported by the node.
@@ -294,7 +295,7 @@ pub struct Status {
     pub committed: Index,
     /// How far the leader has committed, as it last reported; shows how far this node is behind.
     pub leader_commit: Index,
-    /// Entries up to here were handed out to apply.
+    /// Entries up to here were handed out to be applied.
     pub applied: Index,
     /// Whether this node leads and has committed an entry of its own term. Only then are reads
     /// answered.
@@ -327,7 +328,8 @@ pub struct PeerStatus {
     /// `probe`, `replicate` or `snapshot`.
     pub state: &'static str,
     /// The time of the follower's last answer, not counting answers that took an election timeout
-    /// or longer. Until the first answer, this is the time at which this leader began to send.
+    /// or longer. Until the first answer, this is the time at which this leader began to send to
+    /// the follower.
     pub contact: Option<Time>,
 }
 

@@ -17,9 +17,9 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<NodeId>,
     /// When to start an election, unless this node hears from the leader before.
     pub(crate) election_deadline: Time,
-    /// Our log is known to match the leader's up to this index. It is either our commit index (by
-    /// Leader Completeness) or the end of an append that we accepted *in this term*. Later entries
-    /// may differ from the leader's.
+    /// Our log is known to match the leader's up to this index. It is either our commit index
+    /// (every leader has all committed entries) or the end of an append that we accepted *in this
+    /// term*. Later entries may differ from the leader's.
     pub(crate) verified: Index,
     /// Appends whose entries are not synced yet, oldest first: the message id of each, and the
     /// index of its last entry.

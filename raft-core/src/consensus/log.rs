@@ -259,18 +259,19 @@ impl Log {
         on_disk
     }
 
-    /// Everything up to the last entry was handed to the disk.
+    /// Records that all entries were handed to the disk.
     pub(crate) fn set_written(&mut self) {
         self.written = self.last().index;
     }
 
-    /// Everything up to `index` is synced.
+    /// Records that everything up to `index` is synced.
     pub(crate) fn set_durable(&mut self, index: Index) {
         assert!(index <= self.written, "durable {index} was never written ({})", self.written);
         self.durable = self.durable.max(index);
     }
 
-    /// Everything up to `index` is committed. Returns whether that was not known before.
+    /// Records that everything up to `index` is committed. Returns whether that was not known
+    /// before.
     pub(crate) fn commit(&mut self, index: Index) -> bool {
         assert!(index <= self.last().index, "committed {index} of {}", self.last());
         let is_new = self.committed < index;
@@ -278,7 +279,7 @@ impl Log {
         is_new
     }
 
-    /// Hands out committed entries to apply, in order, each once.
+    /// Returns the next committed entries and marks them as applied, so each is returned only once.
     pub(crate) fn take_committed(&mut self, bytes_max: u64) -> Vec<Entry> {
         if self.applied == self.committed {
             return Vec::new();
@@ -293,8 +294,8 @@ impl Log {
     pub(crate) fn compact(&mut self, snapshot: SnapshotMeta, retained_bytes: u64) {
         let at = snapshot.position.index;
         assert!(self.snapshot.position.index < at, "snapshots go forward");
-        assert!(at <= self.applied && at <= self.durable, "a snapshot covers what is applied here");
-        assert!(self.holds(snapshot.position), "a snapshot of our own log");
+        assert!(at <= self.applied && at <= self.durable, "the snapshot is ahead of the log");
+        assert!(self.holds(snapshot.position), "the snapshot's last entry is not in our log");
         self.memberships = self.memberships.split_off(&at.next());
         self.snapshot = snapshot;
         self.keep_tail(retained_bytes);
@@ -332,7 +333,8 @@ impl Log {
     /// Replaces the slots, and adds the old ones to `discarded`.
     fn replace_slots(&mut self, slots: VecDeque<LogSlot>) {
         let old = mem::replace(&mut self.slots, slots);
-        // Usually `discarded` is almost empty, so it is faster to append it to the old slots.
+        // Usually `discarded` is almost empty, so appending it to the old slots is faster than the
+        // reverse.
         let mut earlier = mem::replace(&mut self.discarded, old);
         self.discarded.append(&mut earlier);
     }

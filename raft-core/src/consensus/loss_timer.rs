@@ -30,9 +30,10 @@ struct SentMessage {
 }
 
 /// The speed that is assumed until it is measured: 20 MB/s.
-const FIRST_NANOS_PER_BYTE: u64 = 50;
+const INITIAL_NANOS_PER_BYTE: u64 = 50;
 
-/// 10 KB/s. Slower measurements are caused by a disk that hangs, not by the connection.
+/// The slowest speed that is accepted: 10 KB/s. Slower measurements are caused by a disk that
+/// hangs, not by the connection.
 const NANOS_PER_BYTE_MAX: u64 = 100_000;
 
 /// The speed is measured only with at least this many bytes in flight. With fewer, the response
@@ -44,7 +45,7 @@ const UNANSWERED_MAX: usize = 1024;
 
 impl Default for LossTimer {
     fn default() -> LossTimer {
-        LossTimer { unanswered: VecDeque::new(), bytes: 0, nanos_per_byte: FIRST_NANOS_PER_BYTE }
+        LossTimer { unanswered: VecDeque::new(), bytes: 0, nanos_per_byte: INITIAL_NANOS_PER_BYTE }
     }
 }
 
@@ -115,8 +116,8 @@ mod tests {
         timer.sent(2, MIB, at(300));
         assert_eq!(timer.answered(1, at(1000)), Some(at(0)));
         timer.sent(3, MIB, at(1000));
-        assert!(!timer.is_overdue(TIMEOUT_MIN, at(4000)), "two copies are under way before it");
-        assert_eq!(timer.answered(3, at(3000)), Some(at(1000)), "answers to both");
+        assert!(!timer.is_overdue(TIMEOUT_MIN, at(4000)), "an earlier copy is still in flight");
+        assert_eq!(timer.answered(3, at(3000)), Some(at(1000)), "also covers message 2");
         assert_eq!(timer.answered(2, at(3000)), None, "late");
         assert!(timer.is_overdue(TIMEOUT_MIN, at(3000)), "nothing is under way");
     }

@@ -13,9 +13,9 @@
 //! The rules:
 //! - A leader appends a membership only after an entry of its own term is committed, and the
 //!   previous membership is committed too. So a log never contains two uncommitted memberships.
-//! - A node campaigns if it is a voter of its newest membership. As long as that membership may be
-//!   uncommitted, the voters of the previous membership may campaign too: perhaps only a removed
-//!   voter has the entries that the others need.
+//! - A node may campaign if it is a voter in its newest membership. Until that membership is known
+//!   to be committed, the voters of the previous membership may campaign too, because a removed
+//!   voter may be the only node with the entries that the others need.
 //! - A leader that is no longer a voter leads until its removal is committed. Then it transfers
 //!   leadership.
 
@@ -65,7 +65,7 @@ impl Progress {
 }
 
 impl Leader {
-    /// Whether this member is in touch with us.
+    /// Whether the member `id` is this node, or has answered us recently (see `in_touch`).
     fn reaches(&self, common: &Common, id: NodeId) -> bool {
         let in_touch = |progress: &Progress| progress.in_touch(common);
         id == common.config.id || self.progress.get(&id).is_some_and(in_touch)
@@ -226,8 +226,8 @@ impl Raft {
         }
     }
 
-    /// Handles the report of node `from` that this node is not a member as of the committed
-    /// position `at`.
+    /// Handles a report from node `from`: as of the committed position `at`, this node is not a
+    /// member.
     pub(crate) fn learn_removal(&mut self, from: NodeId, at: LogPosition) {
         let was_known = self.common.is_removed();
         self.common.removed_at = self.common.removed_at.max(Some(at));

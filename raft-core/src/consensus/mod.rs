@@ -1,4 +1,5 @@
-//! The Raft algorithm (layer 2a), as a deterministic function of its inputs.
+//! The Raft algorithm (layer 2a in `docs/architecture.md`), as a deterministic function of its
+//! inputs.
 //!
 //! The same inputs give the same outputs, byte for byte: time is an argument, random numbers come
 //! from a seed, maps are ordered. Nothing here uses a file, a socket, a clock, a thread, a random

@@ -14,7 +14,7 @@ use crate::message::Message;
 use crate::types::{HardState, Index, WriteId};
 use crate::write::{SnapshotWrite, Write};
 
-/// See the top of this file.
+/// The output that the core's caller has not taken yet; see the top of this file.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// The effects to return next. `take_effects` still has to fill in `write` and `apply`.
@@ -115,8 +115,8 @@ impl Outbox {
         self.withheld.clear();
     }
 
-    /// The write `id` and all before it are synced. Returns up to which index that makes the log
-    /// durable.
+    /// Records that the write `id` and all earlier writes are synced. Returns the highest log index
+    /// that these writes made durable.
     pub(crate) fn mark_persisted(&mut self, id: WriteId) -> Index {
         assert!(id <= self.last_issued, "write {} was never handed out", id.0);
         self.persisted = self.persisted.max(id);
@@ -140,8 +140,8 @@ impl Outbox {
     }
 
     /// Collects everything decided since the last call into one write; `None` if there is nothing
-    /// to write. While `installing` a snapshot that is about to replace the log, the log on disk is
-    /// left as it is; missing entries are written if the installation fails.
+    /// to write. `installing` means that a snapshot is about to replace the log. The log on disk is
+    /// then left as it is; if the installation fails, the skipped entries are written afterwards.
     pub(crate) fn take_write(&mut self, log: &mut Log, installing: bool) -> Option<Write> {
         let has_new_entries = !installing && log.written() < log.last().index;
         let cut = if installing { None } else { self.truncate_from.take() };

@@ -80,7 +80,8 @@ pub struct SnapshotTransfer {
     pub stage: ChunkStage,
     /// How many times the current chunk was sent.
     pub(crate) copies: u32,
-    /// The id of the first message with the current chunk. Answers to earlier messages are late.
+    /// The id of the first message that carried the current chunk. Answers to earlier messages are
+    /// late.
     pub(crate) first_copy: u64,
 }
 
@@ -128,7 +129,7 @@ impl Progress {
         !self.inflight.is_empty()
     }
 
-    /// The append `id` was sent, with entries up to `last`.
+    /// Records that the append `id` was sent, with entries up to `last`.
     pub(crate) fn sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
         self.timer.sent(id, bytes, now);
         self.inflight.push_back((last, bytes));
@@ -138,8 +139,8 @@ impl Progress {
         }
     }
 
-    /// The follower answered a heartbeat. Returns whether the follower had been silent for
-    /// `timeout` before; if so, the messages sent during that silence count as lost.
+    /// Records that the follower answered a heartbeat. Returns whether the follower had been silent
+    /// for `timeout` before; if so, the messages sent during that silence count as lost.
     pub(crate) fn heard(&mut self, now: Time, timeout: Duration) -> bool {
         let was_silent = !self.answered_within(now, timeout);
         self.has_answered = true;
@@ -147,8 +148,8 @@ impl Progress {
         was_silent
     }
 
-    /// The follower answered the append or snapshot chunk `id`. An answer that took `timeout` or
-    /// longer does not count as contact.
+    /// Records that the follower answered the append or snapshot chunk `id`. An answer that took
+    /// `timeout` or longer does not count as contact.
     pub(crate) fn answered(&mut self, id: u64, now: Time, timeout: Duration) {
         if let Some(sent_at) = self.timer.answered(id, now)
             && now < sent_at + timeout
@@ -158,7 +159,7 @@ impl Progress {
         }
     }
 
-    /// Whether the follower has answered within the last `time`. The moment at which the leader
+    /// Whether the follower has answered no longer than `time` ago. The moment at which the leader
     /// began to send to the follower counts as an answer.
     pub(crate) fn answered_within(&self, now: Time, time: Duration) -> bool {
         now < self.contact + time

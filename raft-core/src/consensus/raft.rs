@@ -52,8 +52,8 @@ pub(crate) struct Common {
     /// When this node last heard from the leader of this term. Until an election timeout has passed
     /// since then, this node does not help to replace that leader (thesis 4.2.3).
     pub(crate) leader_contact: Option<Time>,
-    /// The highest message id from the leader of this term. Older messages may have been on their
-    /// way for minutes: they do not show that the leader is alive.
+    /// The highest message id received from the leader of this term. A message with a lower id may
+    /// have been delayed for minutes, so it does not show that the leader is alive.
     pub(crate) newest_from_leader: u64,
     /// Set when another node reports that this node was removed: the log position of the committed
     /// membership that excludes it. Ignored once our own log has a newer membership.
@@ -381,8 +381,8 @@ impl Raft {
         }
     }
 
-    /// Answers a request of an older term with our term, so that its sender steps down. Answers of
-    /// an older term are ignored: they say nothing about the current one.
+    /// Replies to a request from an older term. The reply carries our term, so the sender steps
+    /// down. Answers from an older term are ignored: they say nothing about the current one.
     fn reject_old_term(&mut self, message: &Message) {
         let body = match &message.body {
             Body::RequestVote { .. } => Body::VoteReply { granted: false },
@@ -447,7 +447,8 @@ impl Raft {
         matches!(self.role, Role::Leader(_)) || heard
     }
 
-    /// Follows `leader` (or nobody yet) in `term`, ours or a higher one.
+    /// Becomes a follower of `leader` (or of nobody yet) in `term`, which is our term or a higher
+    /// one.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, why: &str) {
         let was = self.role_name();
         let common = &mut self.common;
@@ -493,7 +494,8 @@ impl Raft {
         }
     }
 
-    /// This write and all before it are synced: does everything that was waiting for that.
+    /// Handles the sync of write `id` and all earlier writes: does everything that was waiting for
+    /// them.
     fn persisted(&mut self, id: WriteId) {
         let durable = self.common.out.mark_persisted(id);
         // Entries that were truncated since then are already excluded; see Outbox::invalidate_from.

@@ -54,8 +54,8 @@ pub(crate) struct FollowerReads {
 
 #[derive(Debug)]
 struct ReadIndexRequest {
-    /// The message ids from the first send to the latest retry. An answer to any of them is valid,
-    /// because the reads were already waiting at the first send.
+    /// The message ids from the first attempt to the latest retry. An answer to any of them is
+    /// valid, because the reads were already waiting when the first attempt was sent.
     ids: RangeInclusive<u64>,
     sent_at: Time,
     reads: Vec<ReadId>,

@@ -40,8 +40,8 @@ struct IncomingSnapshot {
     meta: SnapshotMeta,
     /// Where the next chunk begins.
     next_offset: u64,
-    /// The last chunk, until it is synced. No other chunk is accepted meanwhile, so that nothing
-    /// piles up behind a disk that hangs.
+    /// The most recently received chunk, until it is synced. No other chunk is accepted meanwhile,
+    /// so that nothing piles up behind a disk that hangs.
     unsynced: Option<UnsyncedChunk>,
 }
 
@@ -100,7 +100,7 @@ impl SnapshotTransfer {
         self.restart_chunk();
     }
 
-    /// Sends the current chunk as if it had never been sent.
+    /// Marks the current chunk to be sent again, and resets its retry count.
     pub(crate) fn restart_chunk(&mut self) {
         self.stage = ChunkStage::Needed;
         self.copies = 0;
@@ -196,7 +196,7 @@ impl Raft {
         self.common.snapshots.newest(&self.common.log).position
     }
 
-    /// A snapshot of our own state is durable: writes its mark to the log.
+    /// Called when the file of our own snapshot is durable. Writes the snapshot's mark to the log.
     pub(crate) fn snapshot_written(&mut self, meta: SnapshotMeta) {
         let Common { log, out, snapshots, .. } = &mut self.common;
         let at = meta.position;
@@ -263,8 +263,8 @@ impl Raft {
         self.common.answer_chunk(last_chunk, at, None);
     }
 
-    /// The received snapshot does not match the leader's metadata: asks the leader to send the
-    /// snapshot again.
+    /// Called when the received snapshot does not match the leader's metadata. Asks the leader to
+    /// send the snapshot again.
     pub(crate) fn install_failed(&mut self, position: LogPosition) {
         if let Some(IncomingSnapshot { unsynced: Some(last_chunk), .. }) =
             self.stop_receiving(position)
@@ -276,8 +276,8 @@ impl Raft {
         }
     }
 
-    /// There is no room for the received snapshot. The leader gets no answer, so it sends the chunk
-    /// again later.
+    /// Called when the disk has no room for the incoming snapshot. The leader gets no answer, so it
+    /// sends the chunk again later.
     pub(crate) fn no_space_for_snapshot(&mut self, position: LogPosition) {
         if self.stop_receiving(position).is_some() {
             self.common.snapshots.no_space_until = self.common.now + NO_SPACE_PAUSE;
@@ -292,7 +292,7 @@ impl Raft {
         receiving.take_if(|receiving| receiving.meta.position == position)
     }
 
-    /// The state machine now holds the snapshot.
+    /// Records that the state machine has been restored from the snapshot.
     pub(crate) fn restored(&mut self, position: LogPosition) {
         let snapshots = &mut self.common.snapshots;
         if snapshots.restoring == Some(position) {

@@ -27,7 +27,8 @@ impl Raft {
         }
     }
 
-    /// Starts to transfer leadership to this voter, or to the most up-to-date one.
+    /// Starts to transfer leadership to the voter `to`, or to the most up-to-date voter if `to` is
+    /// `None`.
     pub(crate) fn transfer(
         &mut self,
         to: Option<NodeId>,

@@ -7,9 +7,9 @@
 //! - **A batch was just answered.** Clients that wait for each answer (a closed loop) are about to
 //!   send their next requests. If the queued requests formed a batch at once, these clients would
 //!   miss it. The two groups of clients would then take turns forever, in smaller batches. So the
-//!   next batch waits until as many new requests have arrived as were answered. Clients that do not
-//!   wait for an answer before the next request (an open loop) must not suffer from this: if the
-//!   expected requests do not arrive, this wait is skipped more and more often.
+//!   next batch waits until as many new requests have arrived as were answered. This wait would
+//!   only delay clients that send without waiting for answers (an open loop). So if the expected
+//!   requests do not arrive, the wait is skipped more and more often.
 //!
 //! Both waits are measured in *rounds*: a round begins when a batch is admitted (taken by a pass),
 //! and ends when it is answered. This file uses no clock and no lock: each pass provides the time,
@@ -22,8 +22,8 @@ use crate::types::Time;
 /// While a batch is on its way, new requests wait for at most twice the usual round time, clamped
 /// to this range. Larger bounds would delay requests needlessly when the majority is slow or
 /// distant. Smaller bounds would shrink the batches whenever a round takes longer than the bound.
-const UNDER_WAY_MIN: Duration = Duration::from_millis(1);
-const UNDER_WAY_MAX: Duration = Duration::from_millis(10);
+const IN_FLIGHT_WAIT_MIN: Duration = Duration::from_millis(1);
+const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// How long to wait at most for the clients that were just answered to send their next requests. If
 /// the usual round time is longer, that is the limit instead. With a larger value, queued requests
@@ -68,10 +68,12 @@ struct ExpectedClients {
 }
 
 impl BatchWindow {
-    /// What to wait for now; `None`: every request is admitted.
+    /// What the next batch must wait for, or `None` if requests are admitted at once. `under_way`
+    /// says whether a batch is on its way to a majority.
     pub(crate) fn wait(&self, now: Time, under_way: bool) -> Option<BatchWait> {
         if under_way {
-            let until = self.admitted_at + (self.round * 2).clamp(UNDER_WAY_MIN, UNDER_WAY_MAX);
+            let limit = (self.round * 2).clamp(IN_FLIGHT_WAIT_MIN, IN_FLIGHT_WAIT_MAX);
+            let until = self.admitted_at + limit;
             return (now < until).then_some(BatchWait { enough: usize::MAX, until });
         }
         let ExpectedClients { answered, held_back, until } = self.expected?;
@@ -79,10 +81,10 @@ impl BatchWindow {
         (now < until && 1 < enough).then_some(BatchWait { enough, until })
     }
 
-    /// Records that `count` requests were admitted. The preceding wait succeeded if three quarters
-    /// of the answered clients have sent another request. A threshold of one half would be too low:
-    /// an open loop reaches it too, because every round brings as many requests as the previous
-    /// one.
+    /// Records that `count` requests were admitted. The preceding wait counts as a success if at
+    /// least three quarters of the answered clients have sent another request. A threshold of one
+    /// half would be too low: an open loop reaches it too, because every round brings as many
+    /// requests as the previous one.
     pub(crate) fn admitted(&mut self, now: Time, count: usize) {
         if count == 0 {
             return;
@@ -99,7 +101,7 @@ impl BatchWindow {
         self.admitted_at = now;
     }
 
-    /// `count` requests were answered, while `held_back` others were waiting.
+    /// Records that `count` requests were answered while `held_back` others were waiting.
     pub(crate) fn answered(&mut self, now: Time, count: usize, held_back: usize) {
         let round = now.since(self.admitted_at);
         self.round = (self.round * 3 + round) / 4;
@@ -149,7 +151,7 @@ mod tests {
         };
         let until = until_after(&mut window, 3000).expect("a batch is under way");
         assert!(Duration::from_micros(5900) < until && until <= Duration::from_micros(6000));
-        assert_eq!(until_after(&mut window, 90_000), Some(UNDER_WAY_MAX));
+        assert_eq!(until_after(&mut window, 90_000), Some(IN_FLIGHT_WAIT_MAX));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::types::Time;
 
-/// Converts moments of the process's monotonic clock to [`Time`]. All copies of a clock show the
+/// Converts an `Instant` to a [`Time`]. All copies of a clock show the
 /// same time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -20,7 +20,7 @@ impl Clock {
         self.at(Instant::now())
     }
 
-    /// The time of this moment; 0 for moments before the start.
+    /// Converts `moment`; the result is 0 if it is before the clock was started.
     pub(crate) fn at(self, moment: Instant) -> Time {
         Time(0) + moment.saturating_duration_since(self.origin)
     }

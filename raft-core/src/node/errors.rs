@@ -28,7 +28,8 @@ pub enum OpenError {
     NotFormed,
     /// The directory already belongs to the cluster with this id, and can never join another.
     AlreadyFormed(ClusterId),
-    /// The directory belongs to a cluster of several nodes, so the node needs a transport.
+    /// The directory belongs to a cluster of several nodes, but was opened as a single node,
+    /// without a transport.
     NotAlone(Membership),
     /// A new node has neither formed nor joined a cluster in time; the text says why. It may be
     /// started again with the same directory.

@@ -53,7 +53,7 @@ pub fn form(
 
 /// Makes a fresh data directory part of an existing cluster, with an empty log: writes the cluster
 /// id into a new log, and then into the directory's `META` file. The node gets everything else from
-/// the leader. Until then it may vote, but not campaign.
+/// the leader. Until it has received the membership, it may vote but not campaign.
 ///
 /// # Errors
 /// When the directory belongs to a cluster already.

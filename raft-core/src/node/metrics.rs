@@ -23,7 +23,8 @@ macro_rules! counters {
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct NodeMetrics {
             $($(#[$doc])* pub $name: u64,)*
-            /// How many syncs took how long: see [`SYNC_BUCKETS_MICROS`]. Not cumulative.
+            /// A histogram of sync times, with one count per bucket: see [`SYNC_BUCKETS_MICROS`].
+            /// Not cumulative.
             pub sync_buckets: [u64; SYNC_BUCKETS_MICROS.len() + 1],
         }
 
@@ -52,7 +53,7 @@ counters! {
     proposals,
     /// Proposals that were applied.
     proposals_applied,
-    /// Proposals refused because this node does not lead, or transfers leadership.
+    /// Proposals refused because this node did not lead, or was transferring leadership.
     proposals_not_leader,
     /// Proposals refused because too many requests were in progress.
     proposals_busy,
@@ -94,15 +95,16 @@ counters! {
     wal_segments,
     /// The size of the log files, including the one created in advance.
     wal_bytes,
-    /// Snapshots of our own state written.
+    /// Snapshots of our own state that were written.
     snapshots_taken,
     /// Snapshots of our own state that could not be written.
     snapshots_failed,
 }
 
 impl Counters {
-    /// Counts one synced batch of `writes` writes. If `bytes` is 0, nothing is counted: the batch
-    /// contained only snapshot chunks, so the log was neither written nor synced.
+    /// Counts one synced batch; `writes` is the number of write requests in it. If `bytes` is 0,
+    /// nothing is counted: the batch contained only snapshot chunks, so the log was neither written
+    /// nor synced.
     pub(crate) fn synced(&self, took: Duration, writes: u64, bytes: u64) {
         if bytes == 0 {
             return;

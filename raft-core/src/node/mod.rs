@@ -1,25 +1,25 @@
 //! Runs a replica (the consensus core and your state machine) on threads.
 //!
-//! | thread | does | ends after |
+//! | thread | what it does | when it ends |
 //! |---|---|---|
-//! | `raft` | wakes at deadlines, and runs the passes that are left to it | a stop, or a failure |
-//! | `wal` | writes and syncs the log: all waiting writes in one batch | the raft thread |
-//! | `files` | creates the next log file in advance, removes old ones | the WAL thread |
-//! | `snapshot-writer` | writes snapshots of our own state | the raft thread |
-//! | `snapshot-reader` | reads snapshots, for followers and our own state | the raft thread |
-//! | `submit` | takes submitted commands to the leader | the raft thread |
-//! | `member` | contacts members that it has not heard from, records new addresses; only after [`Node::open_member`] | the raft thread |
+//! | `raft` | wakes at deadlines, and runs the step loop (see below) when no other thread does | when the node stops or fails |
+//! | `wal` | writes and syncs the log: all waiting writes in one batch | after the raft thread |
+//! | `files` | creates the next log file in advance, removes old ones | after the WAL thread |
+//! | `snapshot-writer` | writes snapshots of our own state | after the raft thread |
+//! | `snapshot-reader` | reads snapshots, to send them or to restore our own state | after the raft thread |
+//! | `submit` | takes submitted commands to the leader | after the raft thread |
+//! | `member` | contacts members that it has not heard from, records new addresses; started only by [`Node::open_member`] | after the raft thread |
 //!
-//! **Which thread does the work.** On an idle machine the latency of a request depends on how many
-//! threads are woken one after the other, so the node wakes as few as the protocol allows. The
-//! thread that delivers an event (a message, the end of a sync) runs the step loop (`step_loop.rs`)
-//! itself if no other thread is running it. One run, called a *pass*, feeds the waiting events to
-//! the replica and dispatches the resulting work. A pass never blocks. If another thread is in a
-//! pass, the raft thread handles the event afterwards. A pass sends entries to the followers before
-//! the local log is written, because the network is the slower of the two. The same thread then
-//! *writes and syncs* the log if it is allowed to block on the disk ([`Handle::receive_and_sync`]).
-//! Otherwise it *wakes* the WAL thread, as the last thing it does. A thread never wakes another
-//! while it holds a lock that the other needs.
+//! **Which thread does the work.** On an idle machine, the latency of a request depends on how many
+//! threads are woken one after the other. So the node wakes as few threads as the protocol allows.
+//! The thread that delivers an event (a message, the end of a sync) runs the step loop
+//! (`step_loop.rs`) itself if no other thread is running it. One run, called a *pass*, feeds the
+//! waiting events to the replica and dispatches the resulting work. A pass never blocks. If another
+//! thread is in a pass, the raft thread handles the event afterwards. A pass sends entries to the
+//! followers before the local log is written, because replication takes longer than the local
+//! write. The same thread then *writes and syncs* the log if it is allowed to block on the disk
+//! ([`Handle::receive_and_sync`]). Otherwise it *wakes* the WAL thread, as the last thing it does.
+//! A thread never wakes another while it holds a lock that the other needs.
 //!
 //! This module makes no Raft decisions, and every queue is bounded. If a thread fails or a pass
 //! panics, the node ends: every waiting caller gets an answer, listeners get [`NodeEvent::Failed`],
@@ -75,7 +75,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits on a condition variable, for at most this long. May also return early for no reason.
+/// Waits on a condition variable, for at most this long. May also wake up spuriously.
 pub(crate) fn wait_timeout<'a, T>(
     condition: &Condvar,
     guard: MutexGuard<'a, T>,

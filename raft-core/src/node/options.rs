@@ -18,9 +18,9 @@ pub struct NodeOptions {
     pub config: Config,
     /// The log's settings. `seed` is mixed with new random bits at each start.
     pub storage: StorageOptions,
-    /// How long [`submit`](super::Handle::submit) and [`read`](super::Handle::read) try before they
-    /// give up. Default 10 s. With a shorter timeout, requests may fail during an election. With a
-    /// longer timeout, callers wait longer while there is no majority.
+    /// How long [`submit`](super::Handle::submit) and [`read`](super::Handle::read) keep trying
+    /// before they give up. Default 10 s. With a shorter timeout, requests may fail during an
+    /// election. With a longer timeout, callers wait longer while there is no majority.
     pub request_timeout: Duration,
     /// How many messages, proposals and reads may be queued for the node to process.
     pub inbox: InboxLimits,
@@ -31,9 +31,9 @@ pub struct NodeOptions {
     /// A sync slower than this is logged and counted. Default 100 ms.
     pub slow_sync: Duration,
     /// Lets a thread that proposes or reads run the node's event loop itself, instead of waking
-    /// another thread. This happens only if no other request is waiting. Default `false`. This
-    /// makes a single client faster. But the state machine, and other clients' callbacks and
-    /// wakers, then run within [`propose`](super::Handle::propose) and
+    /// another thread. The thread does so only if no other request is waiting. Default `false`.
+    /// Enabling it makes a single client faster. But the state machine, and other clients'
+    /// callbacks and wakers, then run within [`propose`](super::Handle::propose) and
     /// [`read`](super::Handle::read): the caller deadlocks if it holds a lock that this code needs.
     pub step_on_caller: bool,
 }

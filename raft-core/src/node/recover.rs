@@ -1,5 +1,6 @@
 //! Makes a new cluster of one node from the data directory of a stopped node. This is for a cluster
-//! whose majority is lost for ever, so that nobody can decide any more which entries are committed.
+//! that has permanently lost its majority, so that it can no longer decide which entries are
+//! committed.
 //!
 //! The new node has everything that the old one had, even entries that were never committed. It
 //! gets another node id and another cluster id, so nodes of the old cluster cannot take part in the
@@ -47,8 +48,8 @@ pub struct LogSummary {
     pub snapshot: Option<LogPosition>,
     /// The membership in force.
     pub membership: Membership,
-    /// The members of `membership` and of all earlier memberships in the directory. Earlier ones
-    /// are included because the newest may never have been committed.
+    /// The members of `membership` and of all earlier memberships in the directory. Earlier
+    /// memberships are included because the newest one may never have been committed.
     pub known_members: BTreeSet<Member>,
     /// The latest term that the node knew.
     pub term: Term,
@@ -127,8 +128,8 @@ impl StoppedNode {
 /// at the position of the last entry in the old `log`. The ids of the node and of the cluster are
 /// random.
 ///
-/// The `META` file (the node's identity) is written last, so no node starts on a directory that was
-/// not completed.
+/// The `META` file (the node's identity) is written last, so no node can start on a half-written
+/// directory.
 ///
 /// # Panics
 ///

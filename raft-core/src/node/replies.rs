@@ -59,7 +59,7 @@ impl<S: StateMachine> StateMachine for KeepReplies<S> {
 }
 
 impl<R> Replies<R> {
-    /// The outcome of a proposal, with its reply.
+    /// Adds the stored reply to the outcome of a proposal.
     pub(crate) fn complete(&mut self, outcome: Outcome<()>) -> Outcome<R> {
         match outcome {
             Outcome::Applied { at, reply: () } => {

@@ -49,7 +49,8 @@ pub(crate) fn write<S: StateMachine>(
 }
 
 /// Writes the file piece by piece, verifies it by reading it back, and then gives it its final
-/// name. Pauses after each piece. `None`: the node is stopping, and the file was removed.
+/// name. Pauses after each piece. Returns `None` if the node is stopping; the unfinished file is
+/// then removed.
 fn write_file(
     snapshots: &SnapshotStore,
     mut throttle: Throttle<'_>,

@@ -26,7 +26,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// The status of a node that neither has failed nor was stopped.
+    /// The status of `replica`, assuming that the node has neither failed nor been stopped.
     pub(super) fn of<S: StateMachine>(replica: &Replica<S>) -> NodeStatus {
         NodeStatus {
             core: replica.raft().status(),

@@ -12,8 +12,9 @@
 //! thread ever has to wait for a snapshot thread. Callers of the library also leave their passes to
 //! the raft thread, because they may hold locks that a pass takes. With
 //! [`NodeOptions::step_on_caller`] the program promises that its callers hold no such locks: then a
-//! caller whose request is the only one waiting runs the pass itself. Batches are left to the raft
-//! thread even then, so that the thread that submits requests can submit more in the meantime.
+//! caller whose request is the only one waiting runs the pass itself. If several requests are
+//! waiting, the pass is still left to the raft thread, so that the caller can submit more in the
+//! meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller
@@ -28,7 +29,8 @@ use super::{lock, worker};
 use crate::state_machine::StateMachine;
 use crate::types::Time;
 
-/// The raft thread: runs from the first permit until the node was told to stop, or has failed.
+/// The raft thread: runs passes, starting with the one for `permit`, until the node has stopped or
+/// failed.
 pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>, mut permit: StepPermit) {
     while !shared.step(permit).is_last {
         permit = shared.inbox.wait_for_permit();

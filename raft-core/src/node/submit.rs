@@ -31,9 +31,9 @@ use crate::types::{Index, LogPosition, NodeId, Time};
 pub(super) const BATCH_COMMANDS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The pause before a batch is tried again, and between two checks of the deadlines.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How many state machine replies are kept in `State::recent` while a batch is in flight.
-const RECENT_MAX: usize = 1 << 16;
+const RECENT_REPLIES_MAX: usize = 1 << 16;
 
 /// The answer to a batch: the position of each command, or why the leader refused it.
 pub(crate) type Placement = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
@@ -48,15 +48,16 @@ pub(crate) struct Submissions<R> {
     state: Mutex<State<R>>,
     /// Wakes the `submit` thread.
     changed: Condvar,
-    /// Unset if the transport of the node carries no requests.
+    /// Sends a batch to the leader. Unset if the node's transport cannot carry requests.
     pub(super) forward: OnceLock<Forward>,
 }
 
 struct State<R> {
     queued: VecDeque<Pending<R>>,
     appended: BTreeMap<LogPosition, Pending<R>>,
-    /// While a batch is in flight: the replies produced since it was sent. This node may apply an
-    /// entry before the leader's answer says that it is ours.
+    /// The state machine's replies since the current batch was sent; `None` if no batch is in
+    /// flight. They are kept because this node may apply an entry before the leader's answer
+    /// identifies it as one of our commands.
     recent: Option<BTreeMap<LogPosition, R>>,
     /// The last entry that this node has applied.
     applied: LogPosition,
@@ -88,10 +89,10 @@ pub(super) fn run<S: StateMachine>(node: &Handle<S>) {
     while submissions.wait_for_work() {
         if check_at <= node.now() {
             submissions.change(|state| state.expire(node.now()));
-            check_at = node.now() + PAUSE;
+            check_at = node.now() + RETRY_INTERVAL;
         }
         if !send_batch(node) {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 }
@@ -173,7 +174,7 @@ impl<R> Submissions<R> {
         });
     }
 
-    /// The node has ended: every command gets its result.
+    /// Called when the node has ended. Gives every remaining command its result.
     pub(super) fn end(&self, cause: UnknownCause) {
         self.change(|state| {
             state.ended = Some(cause);
@@ -187,7 +188,7 @@ impl<R> Submissions<R> {
     fn wait_for_work(&self) -> bool {
         let mut state = lock(&self.state);
         if state.queued.is_empty() && state.ended.is_none() {
-            let at_most = if state.appended.is_empty() { Duration::MAX } else { PAUSE };
+            let at_most = if state.appended.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
             state = wait_timeout(&self.changed, state, at_most);
         }
         state.ended.is_none()
@@ -272,16 +273,16 @@ impl<R> State<R> {
         }
         let Some(recent) = &mut self.recent else { return };
         recent.insert(at, reply);
-        if RECENT_MAX < recent.len()
+        if RECENT_REPLIES_MAX < recent.len()
             && let Some((oldest, _)) = recent.pop_first()
         {
             self.skipped = self.skipped.max(oldest.index);
         }
     }
 
-    /// Retries or fails the appended commands that can no longer get a reply. This includes all
-    /// commands of terms before that of the last applied entry: terms never decrease along a log,
-    /// so they cannot be committed any more.
+    /// Retries or fails the appended commands that can no longer get a reply. This includes every
+    /// command whose term is lower than that of the last applied entry. Terms never decrease along
+    /// a log, so such a command cannot be committed any more.
     fn settle(&mut self) {
         while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
             let (at, pending) = first.remove_entry();
@@ -417,7 +418,7 @@ mod tests {
     fn a_command_whose_reply_was_not_kept_is_not_sent_again() {
         let (all, submission, batch) = sent();
         apply(&all, at(5, 2), 0);
-        (0..RECENT_MAX as u64).for_each(|later| apply(&all, at(6 + later, 3), 0));
+        (0..RECENT_REPLIES_MAX as u64).for_each(|later| apply(&all, at(6 + later, 3), 0));
         all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
         assert!(is_unknown(submission));
     }

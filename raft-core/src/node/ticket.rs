@@ -88,7 +88,8 @@ impl<T> Ticket<T> {
         self.wait_timeout(Duration::MAX).expect("a wait without an end returns an answer")
     }
 
-    /// Blocks until the answer is there, at most this long. `None`: not yet, ask again.
+    /// Blocks until the answer is there, at most this long. Returns `None` if there is no answer
+    /// yet; you can then wait again.
     ///
     /// # Panics
     /// When the answer was taken before.

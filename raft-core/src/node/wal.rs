@@ -226,7 +226,7 @@ impl WalWriter {
         let WriteResult { written, inputs } = self.log_writer.work(clock.now(), writes, is_last)?;
         if let Some((written, writes)) = written {
             self.last_sync = written.sync_took;
-            self.count(shared, &written, writes.len() as u64);
+            self.count_batch(shared, &written, writes.len() as u64);
         }
         // Sending fails only when the `files` thread has panicked, and then the node is ending
         // anyway.
@@ -240,7 +240,7 @@ impl WalWriter {
         Ok((inputs, is_last))
     }
 
-    fn count<S: StateMachine>(&self, shared: &NodeShared<S>, written: &Written, writes: u64) {
+    fn count_batch<S: StateMachine>(&self, shared: &NodeShared<S>, written: &Written, writes: u64) {
         let counters = &shared.counters;
         let stats = self.log_writer.storage().stats();
         counters.synced(written.sync_took, writes, written.bytes);

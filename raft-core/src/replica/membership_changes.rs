@@ -9,7 +9,7 @@ use crate::types::{AdminRequestId, Index, LogPosition, Time};
 
 type Answer = Result<LogPosition, MembershipFailure>;
 
-/// See the top of this file.
+/// The waiting requests for a membership change, and the answers that were not taken yet.
 #[derive(Debug, Default)]
 pub(super) struct MembershipChanges {
     waiting: Vec<Waiting>,
@@ -26,13 +26,13 @@ struct Waiting {
 }
 
 impl MembershipChanges {
-    /// A request was passed to the core.
+    /// Adds a request that was just passed to the core.
     pub(super) fn insert(&mut self, id: AdminRequestId, deadline: Time) {
         self.waiting.push(Waiting { id, at: None, deadline });
     }
 
-    /// The core has appended the membership, or refused the change. Entries up to `applied` were
-    /// handed out to apply, or a snapshot covers them.
+    /// Records the core's answer: the position of the membership entry, or a refusal. `applied` is
+    /// the core's applied index. If the entry is at or below it, the request is answered at once.
     pub(super) fn placed(
         &mut self,
         id: AdminRequestId,
@@ -62,7 +62,8 @@ impl MembershipChanges {
         });
     }
 
-    /// A snapshot of the leader covers the log up to `last`.
+    /// Call when a snapshot from the leader replaces the log up to `last`. Answers the requests
+    /// that this affects.
     pub(super) fn covered(&mut self, last: LogPosition) {
         let unknown = MembershipFailure::Unknown(UnknownCause::CoveredBySnapshot);
         self.answer(|it| match it.at? {

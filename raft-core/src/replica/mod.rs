@@ -1,6 +1,6 @@
-//! One replica (layer 3): the consensus core, the state machine, and the waiting clients. Every
-//! decision that involves more than one of these parts is made here, so that the threads of a node
-//! and the simulator run the same code.
+//! One replica (layer 3 in `docs/architecture.md`): the consensus core, the state machine, and the
+//! waiting clients. Every decision that involves more than one of these parts is made here, so that
+//! the threads of a node and the simulator run the same code.
 //!
 //! The replica adds the following to the core:
 //! - committed entries are applied, and the proposals that wait for them are answered;
@@ -37,7 +37,7 @@ use crate::types::{AdminRequestId, Entry, Index, LogPosition, Payload, ProposalI
 use crate::write::{Recovered, SnapshotMeta};
 
 /// How long to wait after a failed snapshot before the next one.
-const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// One member of the cluster, without threads. Pass in what happens ([`step`](Replica::step)),
 /// carry out what it asks for ([`take_work`](Replica::take_work)), and wake it in time
@@ -457,7 +457,8 @@ impl<S: StateMachine> Replica<S> {
     fn snapshot_written(&mut self, meta: SnapshotMeta) {
         self.snapshot_under_way = false;
         self.raft.step(self.now, Event::SnapshotWritten(meta.clone()));
-        // The operator waits for the mark in the log, because only then can old entries be removed.
+        // The operator is answered only once the log contains the snapshot's mark, because only
+        // then can old entries be removed.
         if let Some(id) = self.snapshot_request.take() {
             self.snapshot_marking = Some((id, meta));
         }
@@ -475,7 +476,7 @@ impl<S: StateMachine> Replica<S> {
 
     fn snapshot_failed(&mut self, why: String) {
         self.snapshot_under_way = false;
-        self.snapshot_not_before = self.now + SNAPSHOT_RETRY;
+        self.snapshot_not_before = self.now + SNAPSHOT_RETRY_DELAY;
         self.end_snapshot_request(Err(SnapshotFailure::Failed(why)));
     }
 

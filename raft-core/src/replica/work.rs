@@ -51,11 +51,11 @@ pub enum Input {
     /// The disk failed, or a thread of the node panicked, so it is unknown what is durable. Ends
     /// the replica; see [`Replica::has_ended`](super::Replica::has_ended).
     Failed,
-    /// The answer to a [`ChunkRequest`]; `None` when that snapshot cannot be read (any more).
+    /// The answer to a [`ChunkRequest`].
     Chunk {
         /// The request this answers.
         request: ChunkRequest,
-        /// Exactly the bytes asked for.
+        /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
         data: Option<Bytes>,
     },
     /// The answer to a [`PieceRequest`].
@@ -78,8 +78,8 @@ pub enum Input {
         /// Chosen by the sender.
         id: AdminRequestId,
     },
-    /// Transfer leadership to this node, or to the most up-to-date follower. The answer is in
-    /// [`Work::transfers`].
+    /// Transfer leadership to the node `to`, or to the most up-to-date follower if `to` is `None`.
+    /// The answer is in [`Work::transfers`].
     Transfer {
         /// Chosen by the sender.
         id: AdminRequestId,

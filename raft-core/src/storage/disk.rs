@@ -54,8 +54,8 @@ impl dyn Disk + '_ {
         }
     }
 
-    /// Replaces a small file of the data directory durably: a crash leaves the old one or the new
-    /// one.
+    /// Replaces a small file of the data directory durably and atomically: a crash leaves either
+    /// the old contents or the new contents.
     pub(super) fn replace(&self, path: &str, contents: &[u8]) -> Result<(), StorageError> {
         let temporary = format!("{path}.tmp");
         // A crash may have left the temporary file behind.

@@ -1,5 +1,5 @@
-//! Why storage fails. Each text says what is wrong, where, and what to do about it. The errors from
-//! `Damage` to `NewerFormat` leave the disk unchanged.
+//! Why storage fails. Each text says what is wrong, where, and what to do about it. All errors
+//! except `NoSpace`, `Io` and `Poisoned` leave the disk unchanged.
 
 use std::error::Error;
 use std::fmt;

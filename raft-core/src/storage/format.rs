@@ -1,6 +1,6 @@
 //! The bytes of the write-ahead log. Pure functions that turn values into bytes, and bytes into
-//! values or a description of the damage. They never access a file, and do not decide what damage
-//! means (`recovery` does).
+//! values or a description of the damage. They never access a file. Whether a crash explains the
+//! damage is for `recovery` to decide.
 //!
 //! The log consists of files called *segments*. A segment contains *batches* of records, each
 //! written with one sync. `docs/disk-format.md` contains the table of all fields, and what the
@@ -19,7 +19,7 @@ pub const SECTOR: usize = 512;
 pub const FORMAT: u32 = 1;
 /// Length of a batch header.
 pub const BATCH_HEAD: usize = 40;
-/// Length of a record's head.
+/// Length of a record's head, the fixed-size part before its payload.
 pub const RECORD_HEAD: usize = 32;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"raftkvWL";
@@ -49,7 +49,7 @@ pub struct BatchHeader {
     pub records: u32,
     /// How many of its sectors contain only zeroes; the last sector is padded with zeroes.
     pub zero_sectors: u32,
-    /// The checksum of the previous batch.
+    /// The header checksum (`crc`) of the previous batch.
     pub previous: u32,
     /// The checksum of this header.
     pub crc: u32,
@@ -73,16 +73,18 @@ pub enum RecordKind {
     Entry = 2,
     /// The log was truncated; index and term are those of its new last entry.
     Truncate = 3,
-    /// A snapshot is durable, with its final name; index and term are those of its last entry.
+    /// A snapshot file is durable and has its final name; index and term are those of the last
+    /// entry that it covers.
     Mark = 4,
     /// This segment ends here; the next one exists.
     Close = 5,
-    /// The first record of each segment: the state at its beginning; index and term are those of
-    /// the last entry before it.
+    /// The first record of each segment. It contains the state of the log at that point; index and
+    /// term are those of the last entry before the segment.
     State = 6,
 }
 
-/// A record. Its payload is borrowed from a file, or shared with the caller.
+/// A record. The payload type `P` is a slice of the file when reading, and a shared buffer when
+/// writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<P> {
     /// Its kind.
@@ -116,7 +118,7 @@ pub enum HeaderError {
     Damaged(Mismatch),
     /// This program does not know its format, or one of its feature bits.
     Newer {
-        /// The segment's format. If this program knows that format, a feature bit is unknown.
+        /// The segment's format number. If it equals `FORMAT`, the cause is an unknown feature bit.
         found: u32,
     },
 }
@@ -128,7 +130,7 @@ pub struct SegmentChecksum {
 }
 
 impl Mismatch {
-    /// A difference at this offset of the file.
+    /// A mismatch at this offset of the file.
     pub fn new(offset: u64, expected: impl Into<String>, found: impl Into<String>) -> Mismatch {
         Mismatch { offset, expected: expected.into(), found: found.into() }
     }
@@ -170,7 +172,7 @@ impl SegmentHeader {
         page
     }
 
-    /// Decodes the first page of a segment, which must have [`PAGE`] bytes. Its first 64 bytes have
+    /// Decodes the first page of a segment, which must have [`PAGE`] bytes. The first 64 bytes have
     /// the same meaning in every format, so that a newer format is not mistaken for damage.
     pub fn decode(page: &[u8]) -> Result<SegmentHeader, HeaderError> {
         assert_eq!(page.len(), PAGE, "a segment header is one page");
@@ -183,7 +185,7 @@ impl SegmentHeader {
         }
         let (stored, computed) = (u32_at(page, 60), crc_without_field(page, 60));
         if stored != computed {
-            return Err(HeaderError::Damaged(crc_damage(60, stored, computed)));
+            return Err(HeaderError::Damaged(crc_mismatch(60, stored, computed)));
         }
         let (format, features) = (u32_at(page, 8), u32_at(page, 12));
         if format != FORMAT || features != 0 {
@@ -319,7 +321,7 @@ pub fn read_batch_header(
     let (stored, computed) =
         (u32_at(sector, 4), checksum.crc([offset, 0], &[&sector[8..BATCH_HEAD]]));
     if stored != computed {
-        return Err(crc_damage(offset + 4, stored, computed));
+        return Err(crc_mismatch(offset + 4, stored, computed));
     }
     let length = u64_at(sector, 16);
     let room = file.len() as u64 - offset;
@@ -381,7 +383,7 @@ fn read_record<'a>(
     };
     let (stored, computed) = (u32_at(head, 4), checksum.crc(position, &[&head[..4], &head[8..]]));
     if stored != computed {
-        return Err(crc_damage(at as u64 + 4, stored, computed));
+        return Err(crc_mismatch(at as u64 + 4, stored, computed));
     }
     let (index, term) = (u64_at(head, 8), u64_at(head, 16));
     let Some(kind) = RecordKind::from_byte(head[0]) else {
@@ -397,7 +399,7 @@ fn read_record<'a>(
     let (stored, computed) = (u32_at(head, 28), checksum.crc(position, &[payload]));
     if stored != computed {
         // The head is valid, so the message can say which entry is lost.
-        let damage = crc_damage(begin as u64, stored, computed);
+        let damage = crc_mismatch(begin as u64, stored, computed);
         let expected = format!("{} of {:?} {index}@{term}", damage.expected, kind);
         return Err(Mismatch { expected, ..damage });
     }
@@ -434,7 +436,7 @@ pub(super) fn crc_without_field(bytes: &[u8], field: usize) -> u32 {
     hasher.finalize()
 }
 
-fn crc_damage(offset: u64, stored: u32, computed: u32) -> Mismatch {
+fn crc_mismatch(offset: u64, stored: u32, computed: u32) -> Mismatch {
     Mismatch::new(offset, format!("checksum {computed:08x}"), format!("{stored:08x}"))
 }
 

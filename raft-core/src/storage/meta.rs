@@ -1,4 +1,4 @@
-//! The identity of a disk: the lock, and the file META.
+//! The lock of a data directory, and the file META, which stores the node's identity.
 //!
 //! META is created with the data directory, and changes once more when the node becomes part of a
 //! cluster. It is always written as a new file, synced and renamed, so a crash leaves the old one
@@ -64,7 +64,7 @@ pub struct Meta {
     pub name: String,
     /// Its cluster; `None` if it has not formed or joined one yet.
     pub cluster: Option<ClusterId>,
-    /// The format of everything in the directory.
+    /// The format version of all files in the directory.
     pub format: u32,
 }
 
@@ -73,9 +73,10 @@ impl DataDir {
     /// creates META, with `wanted_name` as the name (by default the printed node id) and with
     /// `random` as the node id.
     ///
-    /// It refuses a directory in use ([`StorageError::Locked`]), one whose name is not
-    /// `wanted_name` ([`StorageError::WrongName`]), one with a log or a snapshot but without META,
-    /// a damaged or newer META, and an empty or too long name.
+    /// Fails if the directory is in use ([`StorageError::Locked`]), or if the stored node name is
+    /// not `wanted_name` ([`StorageError::WrongName`]). Also fails if META is damaged, has a newer
+    /// format, or is missing although a log or a snapshot exists, and if a new name is empty or too
+    /// long.
     pub fn open(
         disk: Arc<dyn Disk>,
         wanted_name: Option<&str>,
@@ -83,9 +84,9 @@ impl DataDir {
     ) -> Result<DataDir, StorageError> {
         let lock = lock(&*disk)?;
         let meta = match Meta::load(&*disk)? {
-            Some(meta) => meta.with_name(&*disk, wanted_name)?,
+            Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
-                refuse_orphans(&*disk)?;
+                refuse_if_meta_is_lost(&*disk)?;
                 let name = wanted_name.map_or_else(|| NodeId(random).to_string(), str::to_owned);
                 refuse_bad_name(&*disk, &name)?;
                 Meta::create(&name, random)
@@ -131,7 +132,7 @@ impl Meta {
     /// When the name is empty or longer than [`NAME_BYTES_MAX`]. [`DataDir::open`] returns an error
     /// for such a name instead.
     pub fn create(name: &str, random: u64) -> Meta {
-        assert!(is_name(name), "a node's name has 1 to {NAME_BYTES_MAX} bytes");
+        assert!(is_valid_name(name), "a node's name has 1 to {NAME_BYTES_MAX} bytes");
         Meta { node_id: NodeId(random), name: name.to_owned(), cluster: None, format: FORMAT }
     }
 
@@ -150,7 +151,7 @@ impl Meta {
         disk.replace(META, &self.encode())
     }
 
-    fn with_name(self, disk: &dyn Disk, wanted: Option<&str>) -> Result<Meta, StorageError> {
+    fn check_name(self, disk: &dyn Disk, wanted: Option<&str>) -> Result<Meta, StorageError> {
         match wanted {
             Some(wanted) if wanted != self.name => Err(StorageError::WrongName {
                 file: disk.describe(META),
@@ -219,7 +220,7 @@ impl Meta {
             formed => return damage(24, "0 or 1".into(), formed.to_string()),
         };
         match std::str::from_utf8(&bytes[HEAD_BYTES..end]) {
-            Ok(name) if is_name(name) => Ok(Meta {
+            Ok(name) if is_valid_name(name) => Ok(Meta {
                 node_id: NodeId(u64_at(bytes, 16)),
                 name: name.to_owned(),
                 cluster,
@@ -239,13 +240,13 @@ pub fn is_encrypted(disk: &dyn Disk) -> Result<bool, StorageError> {
     exists(disk, KEY)
 }
 
-/// Takes the lock of a data directory, until the result is dropped.
+/// Locks a data directory. The lock is held until the result is dropped.
 pub fn lock(disk: &dyn Disk) -> Result<Box<dyn Send + Sync>, StorageError> {
     let locked = disk.lock(LOCK, &format!("{}\n", process::id()));
-    locked.map_err(|error| refused_lock(disk.describe(LOCK), error))
+    locked.map_err(|error| lock_error(disk.describe(LOCK), error))
 }
 
-fn refused_lock(file: String, error: io::Error) -> StorageError {
+fn lock_error(file: String, error: io::Error) -> StorageError {
     if error.kind() != io::ErrorKind::WouldBlock {
         return StorageError::io(file, "lock", error);
     }
@@ -257,12 +258,12 @@ fn refused_lock(file: String, error: io::Error) -> StorageError {
     StorageError::Locked { file, holder }
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX
 }
 
 fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
-    if is_name(name) {
+    if is_valid_name(name) {
         return Ok(());
     }
     let text = format!("a node's name has 1 to {NAME_BYTES_MAX} bytes, not {}", name.len());
@@ -273,7 +274,7 @@ fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
 /// Fails if a directory without META contains a log or a snapshot. META is created before those
 /// files, so it must have been lost. With a new identity the node could vote a second time in a
 /// term.
-fn refuse_orphans(disk: &dyn Disk) -> Result<(), StorageError> {
+fn refuse_if_meta_is_lost(disk: &dyn Disk) -> Result<(), StorageError> {
     let Some(path) = find_log_or_snapshot(disk)? else { return Ok(()) };
     let found = format!("no META, although {} exists", disk.describe(&path));
     Err(StorageError::damage(disk.describe(META), 0, "the file META", found))

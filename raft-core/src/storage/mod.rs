@@ -1,4 +1,4 @@
-//! The write-ahead log and the snapshots of one node (layer 2b).
+//! The write-ahead log and the snapshots of one node (layer 2b in `docs/architecture.md`).
 //!
 //! [`Storage`] is the entry point. It carries out the core's [`Write`]s: all waiting writes go into
 //! one batch, with one sync. At startup it returns the state that it finds on disk
@@ -57,10 +57,10 @@ pub struct StorageOptions {
     /// MiB. With a smaller value the first segments fill up sooner. With a larger value a fresh
     /// directory takes more space.
     pub segment_bytes_first: u64,
-    /// Each segment is twice as large as the one before, up to this size in bytes. Only a single
-    /// batch that needs more gets a larger segment. Default 64 MiB. A smaller value means more
-    /// files. With a larger value old entries are removed in larger steps, and startup takes
-    /// longer.
+    /// Each segment is twice as large as the one before, up to this size in bytes. A segment
+    /// exceeds this size only if a single batch would not fit otherwise. Default 64 MiB. A smaller
+    /// value means more files. With a larger value old entries are removed in larger steps, and
+    /// startup takes longer.
     pub segment_bytes_max: u64,
     /// Random bits, different at each start. They seed the checksum salts, so that bytes from one
     /// log file are never valid in another.
@@ -72,15 +72,16 @@ pub struct Storage {
     wal: Wal,
     snapshots: SnapshotStore,
     state: LogState,
-    /// The job to remove obsolete files; kept here until `removal` hands it out.
-    unneeded: Option<Removal>,
+    /// The job to remove obsolete files; kept here until the method `removal` returns it.
+    pending_removal: Option<Removal>,
+    /// Whether an error has made the disk's state unknown, so that all further writes are refused.
     poisoned: bool,
 }
 
 /// The result of successful writes: they are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// The last of these writes.
+    /// The id of the last of these writes.
     pub last: WriteId,
     /// Received snapshots that did not match their `SnapshotMeta`. The core must learn this before
     /// it learns that `last` is synced.
@@ -104,7 +105,7 @@ pub struct StorageStats {
 }
 
 impl StorageOptions {
-    /// The defaults, with these random bits.
+    /// The default settings, with this seed.
     pub fn new(seed: u64) -> StorageOptions {
         StorageOptions { segment_bytes_first: 4 << 20, segment_bytes_max: 64 << 20, seed }
     }
@@ -139,10 +140,10 @@ impl Storage {
         let mut state = LogState::default();
         let mut records = vec![state.state_record().encode()];
         if hard_state != HardState::default() {
-            push(&mut state, &mut records, LogRecord::HardState(hard_state));
+            apply_and_encode(&mut state, &mut records, LogRecord::HardState(hard_state));
         }
         for entry in entries {
-            push(&mut state, &mut records, LogRecord::Entry(entry));
+            apply_and_encode(&mut state, &mut records, LogRecord::Entry(entry));
         }
         create_log(disk, meta, options, &records, &[])
     }
@@ -160,10 +161,10 @@ impl Storage {
         let mut state = LogState::default();
         let mut records = vec![state.state_record().encode()];
         let hard_state = HardState { term, vote: None };
-        push(&mut state, &mut records, LogRecord::HardState(hard_state));
+        apply_and_encode(&mut state, &mut records, LogRecord::HardState(hard_state));
         let position = snapshot.position;
         let mark = LogRecord::Mark { meta: snapshot, restarts_log: true };
-        push(&mut state, &mut records, mark);
+        apply_and_encode(&mut state, &mut records, mark);
         create_log(disk, meta, options, &records, &[position])
     }
 
@@ -181,9 +182,9 @@ impl Storage {
         Ok((snapshots, recovered))
     }
 
-    /// Reads everything that a node of a cluster has on disk, and makes sure that it is durable, so
-    /// that the node can rely on it. An error leaves the disk unchanged, except when the error is a
-    /// failed write.
+    /// Opens the storage of a node that belongs to a cluster. Reads its state and makes sure that
+    /// the state is durable, so that the node can rely on it. An error leaves the disk unchanged,
+    /// unless the error comes from a failed write.
     ///
     /// # Panics
     ///
@@ -213,7 +214,7 @@ impl Storage {
         state
             .marked_snapshots
             .retain(|mark| mark.position.index <= newest.index && files.contains(&mark.position));
-        let mut storage = Storage { wal, snapshots, state, unneeded: None, poisoned: false };
+        let mut storage = Storage { wal, snapshots, state, pending_removal: None, poisoned: false };
         storage.prune();
         Ok((storage, recovered))
     }
@@ -246,7 +247,7 @@ impl Storage {
         if self.poisoned { None } else { self.wal.segment_job() }
     }
 
-    /// Takes the segment that a job has created.
+    /// Accepts the segment that a job has created, for use when the current one is full.
     pub fn adopt(&mut self, made: NewSegment) {
         self.wal.adopt(made);
     }
@@ -254,7 +255,7 @@ impl Storage {
     /// The job to remove files that are no longer needed, if there are any. Pass it to a
     /// [`FileRemover`] on another thread.
     pub fn removal(&mut self) -> Option<Removal> {
-        self.unneeded.take()
+        self.pending_removal.take()
     }
 
     /// Whether the log has room to grow: the next segment exists, or half of the current one is
@@ -295,7 +296,7 @@ impl Storage {
         let mut refused = Vec::new();
         let mut no_space = Vec::new();
         for write in writes {
-            self.carry_out_snapshots(write, &mut refused, &mut no_space)?;
+            self.write_snapshot_files(write, &mut refused, &mut no_space)?;
         }
 
         let mut records = Vec::new();
@@ -327,11 +328,11 @@ impl Storage {
         })
     }
 
-    /// Completes the snapshot files of a write, before the marks that name them are written. Adds
-    /// snapshots that cannot be installed to `refused`. A snapshot that does not fit on the disk
-    /// is added to `no_space` and is not an error: the records of the log, such as votes, are small
-    /// and must not wait for it.
-    fn carry_out_snapshots(
+    /// Stores the snapshot chunks of a write and completes the snapshot files that it installs.
+    /// This must happen before their marks are written. Adds snapshots that cannot be installed to
+    /// `refused`. A snapshot that does not fit on the disk is added to `no_space` and is not an
+    /// error: the records of the log, such as votes, are small and must not wait for it.
+    fn write_snapshot_files(
         &self,
         write: &Write,
         refused: &mut Vec<(WriteId, LogPosition)>,
@@ -385,14 +386,14 @@ impl Storage {
                 SnapshotWrite::Install(meta) => (meta, true),
                 SnapshotWrite::Mark(meta) => (meta, false),
             };
-            if refused.contains(&(write.id, meta.position)) || is_stale(state, meta) {
+            if refused.contains(&(write.id, meta.position)) || is_marked_or_superseded(state, meta) {
                 continue;
             }
             let restarts_log = installed && state.positions.contradicts(meta.position);
-            push(state, records, LogRecord::Mark { meta: meta.clone(), restarts_log });
+            apply_and_encode(state, records, LogRecord::Mark { meta: meta.clone(), restarts_log });
         }
         if let Some(hard_state) = write.hard_state {
-            push(state, records, LogRecord::HardState(hard_state));
+            apply_and_encode(state, records, LogRecord::HardState(hard_state));
         }
         // An installed snapshot covers everything at or below the start of the log.
         let start = state.positions.start().index;
@@ -401,10 +402,10 @@ impl Storage {
             && first <= state.positions.last().index
         {
             let last = state.positions.at(first.prev()).expect("the log knows its own positions");
-            push(state, records, LogRecord::Truncate(last));
+            apply_and_encode(state, records, LogRecord::Truncate(last));
         }
         for entry in write.entries.iter().filter(|entry| start < entry.index()) {
-            push(state, records, LogRecord::Entry(entry.clone()));
+            apply_and_encode(state, records, LogRecord::Entry(entry.clone()));
         }
     }
 
@@ -421,7 +422,7 @@ impl Storage {
         self.state.positions.forget(self.wal.start());
         let snapshots = self.snapshots.clone();
         let removal = Removal { disk: self.wal.disk(), segments, snapshots, kept };
-        self.unneeded = Some(match self.unneeded.take() {
+        self.pending_removal = Some(match self.pending_removal.take() {
             Some(earlier) => earlier.joined_with(removal),
             None => removal,
         });
@@ -462,11 +463,11 @@ fn find_state(
 }
 
 /// Whether this snapshot, or a newer one, is marked already.
-fn is_stale(state: &LogState, meta: &SnapshotMeta) -> bool {
+fn is_marked_or_superseded(state: &LogState, meta: &SnapshotMeta) -> bool {
     state.marked_snapshots.last().is_some_and(|newest| meta.position.index <= newest.position.index)
 }
 
-fn push(state: &mut LogState, records: &mut Vec<Record<Bytes>>, record: LogRecord) {
+fn apply_and_encode(state: &mut LogState, records: &mut Vec<Record<Bytes>>, record: LogRecord) {
     if let Err(Mismatch { expected, found, .. }) = state.add(&record) {
         panic!("a write contradicts those before it: expected {expected}, found {found}");
     }

@@ -161,16 +161,17 @@ fn decode_state(last: LogPosition, payload: &[u8]) -> Result<LogRecord, Malforme
 impl LogState {
     /// The state record with which the next segment begins.
     pub fn state_record(&self) -> LogRecord {
-        let newest = self.marked_snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
+        let oldest_kept = self.marked_snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
         LogRecord::State {
             last: self.positions.last(),
             hard_state: self.hard_state,
-            marked_snapshots: self.marked_snapshots[newest..].to_vec(),
+            marked_snapshots: self.marked_snapshots[oldest_kept..].to_vec(),
         }
     }
 
-    /// Adds a record. If it contradicts those before it, the state is unchanged. The offset of the
-    /// error is 0, because only the caller knows where the record is.
+    /// Applies a record to the state. If it contradicts earlier records, this fails and the state
+    /// is unchanged. The offset of the error is 0, because only the caller knows where the record
+    /// is.
     pub fn add(&mut self, record: &LogRecord) -> Result<(), Mismatch> {
         match record {
             LogRecord::HardState(new) => {
@@ -255,7 +256,7 @@ impl LogPositions {
         }
     }
 
-    /// The position of the entry with this index, if it is known.
+    /// The position (index and term) of the entry with this index, if it is known.
     pub fn at(&self, index: Index) -> Option<LogPosition> {
         if index == self.start.index {
             return Some(self.start);

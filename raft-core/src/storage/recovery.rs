@@ -21,7 +21,7 @@ use crate::write::SnapshotMeta;
 
 /// The contents of the log, and what is known about its end.
 pub(super) struct ExaminedLog {
-    /// The segments of the log, oldest first; the last one is the tail.
+    /// The segments of the log, oldest first. The last one is called the *tail*.
     pub segments: Vec<SegmentInfo>,
     /// A segment after the tail that was created and never written to.
     pub unused: Option<SegmentHeader>,
@@ -31,7 +31,7 @@ pub(super) struct ExaminedLog {
     /// The entries above `state.positions.start()`.
     pub entries: Vec<Entry>,
     pub last_batch: BatchHeader,
-    /// How the last accepted batch must be rewritten so that it is certainly durable.
+    /// The last valid batch, which must be written again to make sure that it is durable.
     pub unproven: UnprovenBatch,
     /// The segment to which the next batch is written.
     pub tail: TailSegment,
@@ -52,7 +52,7 @@ pub(super) struct SegmentInfo {
 pub(super) struct TailSegment {
     pub header: SegmentHeader,
     pub bytes: Vec<u8>,
-    /// Its accepted batches, each with its offset.
+    /// Its valid batches, each with its offset.
     pub batches: Vec<(u64, BatchHeader)>,
     /// Where the next batch goes.
     pub end: u64,
@@ -60,8 +60,8 @@ pub(super) struct TailSegment {
     pub torn: bool,
 }
 
-/// The last accepted batch. It can be read, but nothing proves that its sync returned: its bytes
-/// may be only in the memory of the operating system.
+/// The last valid batch. It can be read, but nothing proves that its sync returned: its bytes may
+/// be only in the memory of the operating system.
 pub(super) enum UnprovenBatch {
     /// It contains no data (it is empty, or closes its segment), so the same bytes can safely be
     /// written to the same place again, and synced.
@@ -129,8 +129,8 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
 /// and from which the log continues. Returns `None` if there is no such snapshot but the log is
 /// complete from entry 1 on.
 ///
-/// `verify` checks a snapshot for damage. `folder` is only for the error message if the log is too
-/// short.
+/// `verify` checks a snapshot for damage. `folder` is only used in the error message for an
+/// incomplete log.
 pub(super) fn choose_snapshot(
     folder: &str,
     state: &LogState,

@@ -18,7 +18,7 @@ pub struct Removal {
     pub(super) segments: Vec<String>,
     pub(super) snapshots: SnapshotStore,
     /// The snapshots that are needed, oldest first; never empty. Snapshots newer than these are not
-    /// removed either: the log records that name them may not be written yet.
+    /// removed either: they may only be waiting for the log to record them.
     pub(super) kept: Vec<LogPosition>,
 }
 

@@ -1,9 +1,10 @@
 //! Segments, the files of the write-ahead log: their names, how they are created, and how they are
 //! read.
 //!
-//! A segment is filled with zeroes and synced under a temporary name before it is used. So a sector
-//! that was never written can be recognized, and later syncs do not have to make a new length
-//! durable. This file does not interpret the batches in a segment.
+//! A segment is filled with zeroes and synced under a temporary name before it is used. This lets
+//! recovery recognize a sector that was never written. It also means that the file never grows, so
+//! later syncs do not have to update its length. This file does not interpret the batches in a
+//! segment.
 
 use std::io;
 use std::sync::Arc;
@@ -118,7 +119,7 @@ pub(super) fn read_segment(
         let (expected, found) = (format!("{} bytes", header.length), format!("{length} bytes"));
         return Err(StorageError::damage(name, length.min(header.length), expected, found));
     }
-    // Only now is it certain that the file is a segment, and that its size is the intended one.
+    // Allocate only now, when it is certain that the file is a segment and has the right size.
     bytes.resize(length as usize, 0);
     file.read_at(PAGE as u64, &mut bytes[PAGE..]).map_err(disk.failed("read", &path))?;
     Ok((header, bytes))

@@ -44,11 +44,11 @@ pub(super) struct Wal {
     checksum: SegmentChecksum,
     offset: u64,
     last_batch: BatchHeader,
-    /// Whether no empty batch is needed to prove the last sync: the last batch contains no data, or
-    /// the log was just opened.
+    /// `false` while the last batch needs another batch after it to prove that it was synced. No
+    /// proof is needed if it contains no data, or if the log was just opened.
     proven: bool,
     next_segment: Option<NewSegment>,
-    /// Alive while a job creates the next segment.
+    /// Can be upgraded as long as a job for the next segment, or the segment it created, exists.
     running_job: Weak<()>,
     /// How many jobs were handed out. Makes the names of their files unique.
     jobs: u64,
@@ -228,8 +228,8 @@ impl Wal {
         if self.next_segment.is_some() { self.roll(last) } else { Ok(()) }
     }
 
-    /// Forgets the segments that contain no entry above `position`. Returns their paths, oldest
-    /// first: they must be removed in this order.
+    /// Forgets the oldest segments, as long as they contain no entry above `position`. Returns
+    /// their paths, oldest first: they must be removed in this order.
     pub fn forget_below(&mut self, position: LogPosition) -> Vec<String> {
         // The last segment is still being written.
         let older = &self.segments[..self.segments.len() - 1];
@@ -288,7 +288,7 @@ impl Wal {
         Arc::clone(&self.factory.disk)
     }
 
-    /// Switches to the next segment, which must exist.
+    /// Switches to the next segment, which must exist. `carried` is the last entry of the log.
     fn roll(&mut self, carried: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.take();
         let next = next.expect("the next segment is made before this one is left");
@@ -328,7 +328,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Each segment is twice as large as the one before, up to the largest size.
+    /// The header of the next segment. That segment is twice as large as the current one, up to
+    /// `bytes_max`, but has at least `bytes_min` bytes.
     fn next_header(&mut self, bytes_min: u64) -> SegmentHeader {
         let SegmentHeader { sequence, length, .. } = *self.current();
         let SegmentFactory { bytes_first, bytes_max, .. } = self.factory;
@@ -373,8 +374,9 @@ fn segment_length_for(batch_length: u64) -> u64 {
     PAGE as u64 + up_to_page(batch_length) + PAGE as u64
 }
 
-/// Encodes the valid batches of the tail (the last used segment) again, for a new file of the same
-/// size: with a new salt, and followed by an empty batch as proof of their sync.
+/// Encodes the valid batches of the tail (the last used segment) again with a new salt, for a file
+/// that replaces the tail. Adds an empty batch as proof that they were synced. Returns the new
+/// segment header, the encoded batches, and the header of the last one.
 fn encode_again(
     factory: &mut SegmentFactory,
     tail: &TailSegment,

@@ -27,7 +27,7 @@ struct NetworkState {
     nodes: BTreeMap<NodeId, Arc<dyn NetworkNode>>,
     /// The nodes that have called `listen`, by address.
     listeners: BTreeMap<String, Arc<dyn Endpoint>>,
-    /// Links that lose every message, from the first node to the second.
+    /// The links that lose every message, as (sender, receiver).
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose links lose every message, in both directions.
     isolated: BTreeSet<NodeId>,

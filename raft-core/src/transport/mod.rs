@@ -13,13 +13,13 @@
 //!
 //! | a transport must | why |
 //! |---|---|
-//! | return from `send` at once, also if the peer is dead, slow or unknown | the whole node waits meanwhile |
+//! | return from `send` at once, also if the peer is dead, slow or unknown | the whole node is blocked until `send` returns |
 //! | bound its queues, and drop what does not fit | a slow peer must not use up the memory |
 //! | deliver a message unchanged or not at all, and only within its cluster | Raft trusts what it receives |
-//! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | a follower could never get past an entry that is too large to send |
-//! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | a busy leader would be replaced |
+//! | carry messages of any size up to [`FRAME_BYTES_MAX`](crate::codec::FRAME_BYTES_MAX) | otherwise a follower would be stuck at an entry that is too large to send |
+//! | not let heartbeats and votes wait behind appends and snapshots ([`StreamKind::of`](stream::StreamKind::of)) | otherwise followers would time out and replace a busy leader |
 //! | hold no lock that `send` takes while it calls `receive` | `receive` may call `send` on the same thread |
-//! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart and move |
+//! | connect again by itself, at the address that [`Endpoint::address_of`] returns now | members restart, and may change their address |
 //!
 //! A transport *may* lose, duplicate, delay and reorder messages: Raft resends as needed.
 //! Replication is much faster, though, if appends to one peer usually keep their order. A transport
@@ -31,9 +31,9 @@
 //!
 //! | a transport must | why |
 //! |---|---|
-//! | deliver a request unchanged and *at most once*: no retries | a command would be applied twice |
-//! | say [`RequestError::NotSent`] only if the request can never arrive | it is then sent again |
-//! | return after about the timeout | submitted commands wait meanwhile |
+//! | deliver a request unchanged and *at most once*: no retries | a retry could apply a command twice |
+//! | say [`RequestError::NotSent`] only if the request can never arrive | the node sends the request again after this error |
+//! | return from `request` at about its timeout, at the latest | submitted commands wait until it returns |
 //! | answer requests concurrently, and deliver messages meanwhile | an answer may take seconds |
 //!
 //! Whoever can send messages or requests to a node controls the cluster. It is the transport's task

@@ -3,8 +3,8 @@
 //! connection, which may be any byte stream.
 //!
 //! Two streams connect a node to a peer ([`StreamKind`]), so that urgent messages never wait behind
-//! large ones, or for a disk. The node that opens the streams sends its requests on them; the
-//! answers come back on the same stream. Each end has an [`Outgoing`] and an [`Incoming`] half:
+//! large ones or behind a disk write. The node that opens the streams sends its requests on them;
+//! the answers come back on the same stream. Each end has an [`Outgoing`] and an [`Incoming`] half:
 //!
 //! ```text
 //! node that opened it                                    peer
@@ -12,10 +12,10 @@
 //!   Incoming  <-------------- answers -----------------  Outgoing
 //! ```
 //!
-//! TCP may take minutes to notice that a peer is gone, and after an interruption it may wait just
-//! as long before it sends again. Streams notice a lost peer sooner, because a working peer answers
-//! heartbeats, pre-votes and read index requests promptly. If no answer comes for some time, the
-//! node closes both streams and opens new ones ([`Outgoing::lost_at`]).
+//! TCP may take minutes to notice that a peer is gone, and just as long to resume sending after a
+//! network outage. Streams notice a lost peer sooner, because a working peer answers heartbeats,
+//! pre-votes and read index requests promptly. If no answer comes for some time, the node closes
+//! both streams and opens new ones ([`Outgoing::lost_at`]).
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -93,11 +93,12 @@ const ENCODE_BYTES: usize = 256 << 10;
 /// The minimum room for the next read.
 const READ_BYTES: usize = 64 << 10;
 
-/// The most bytes reserved at once for a large frame. A peer may announce more than it ever sends.
+/// The most bytes reserved at once for a large frame. The limit is needed because a peer may
+/// announce a frame length and never send that many bytes.
 const RESERVED_BYTES_MAX: usize = 64 << 20;
 
 /// A buffer that has grown beyond this is released once it is empty.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const KEPT_BUFFER_BYTES_MAX: usize = 1 << 20;
 
 impl StreamKind {
     /// Both kinds, in the order in which they are opened.
@@ -133,9 +134,9 @@ impl StreamKind {
 }
 
 impl Outgoing {
-    /// An empty queue of at most `queue_bytes_max` (a single message is always accepted). The
-    /// connection counts as lost when a heartbeat, pre-vote or read index request stays unanswered
-    /// for `answer_timeout`.
+    /// Creates an empty queue that holds up to `queue_bytes_max` bytes. While it is empty, it
+    /// accepts a message of any size. The connection counts as lost when a heartbeat, pre-vote or
+    /// read index request stays unanswered for `answer_timeout`.
     pub fn new(cluster: ClusterId, queue_bytes_max: u64, answer_timeout: Duration) -> Outgoing {
         Outgoing {
             cluster,
@@ -232,7 +233,7 @@ impl Outgoing {
     }
 
     /// Call this when the connection is lost. Drops all queued messages: the consensus core resends
-    /// those that still matter. Returns how many messages were not sent at all.
+    /// those that still matter. Returns how many messages were still in the queue.
     pub fn reset(&mut self) -> u64 {
         let dropped = self.queue.len() as u64;
         self.queue.clear();
@@ -272,7 +273,7 @@ impl Incoming {
     /// The buffer to which received bytes have to be appended. It has room for at least 64 KiB.
     pub fn buffer(&mut self) -> &mut BytesMut {
         let missing = self.decoder.missing(&self.buffer);
-        self.is_large |= KEPT_BYTES_MAX < missing;
+        self.is_large |= KEPT_BUFFER_BYTES_MAX < missing;
         self.buffer.reserve(missing.clamp(READ_BYTES, RESERVED_BYTES_MAX));
         &mut self.buffer
     }
@@ -400,7 +401,7 @@ mod tests {
     #[test]
     fn the_queue_is_bounded_except_for_a_single_message() {
         let mut outgoing = outgoing();
-        assert!(outgoing.push(at(0), append(1, 2 << 20)), "one is always let in");
+        assert!(outgoing.push(at(0), append(1, 2 << 20)), "an empty queue accepts any size");
         assert!(!outgoing.push(at(0), append(2, 1)));
         assert_eq!(outgoing.reset(), 1);
         assert!(outgoing.is_empty() && outgoing.push(at(0), append(3, 1)));
@@ -425,10 +426,10 @@ mod tests {
         let mut outgoing = outgoing();
         assert_eq!(outgoing.lost_at(), Time::NEVER);
         outgoing.push(at(0), message(1, Body::TimeoutNow { last: LogPosition::ORIGIN }));
-        assert_eq!(outgoing.lost_at(), Time::NEVER, "that has no answer");
+        assert_eq!(outgoing.lost_at(), Time::NEVER, "`TimeoutNow` expects no answer");
         outgoing.push(at(100), heartbeat(2));
         outgoing.push(at(175), heartbeat(3));
-        assert_eq!(outgoing.lost_at(), at(600), "since the first of them");
+        assert_eq!(outgoing.lost_at(), at(600), "the timeout runs from the first heartbeat");
         outgoing.heard(at(180), &reply(2));
         assert_eq!(outgoing.lost_at(), Time::NEVER);
         let last = LogPosition::new(Index(5), Term(2));
@@ -459,7 +460,7 @@ mod tests {
         outgoing.heard(at(8), &reply(1));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)));
         outgoing.heard(at(20), &reply(2));
-        assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)), "it was not timed");
+        assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)), "heartbeat 2 was not timed");
         outgoing.push(at(100), heartbeat(3));
         outgoing.heard(at(116), &reply(3));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(9)));
@@ -483,7 +484,7 @@ mod tests {
             let mut incoming = Incoming::new(LINK, StreamKind::Control, Traffic::Requests, 1 << 10);
             incoming.buffer().extend_from_slice(&frame(heartbeat(7)));
             incoming.buffer().extend_from_slice(&frame(message));
-            assert!(matches!(incoming.take_message(), Ok(Some(_))), "what came before counts");
+            assert!(matches!(incoming.take_message(), Ok(Some(_))), "the valid frame is delivered");
             let fault = incoming.take_message().expect_err(named).to_string();
             assert!(fault.contains(named), "{named} is not in {fault}");
         }
@@ -497,9 +498,9 @@ mod tests {
         let frame = write(&mut outgoing, usize::MAX);
         incoming.buffer().extend_from_slice(&frame[..100]);
         let room = incoming.buffer();
-        assert!(frame.len() <= room.capacity(), "what is missing fits without growing again");
+        assert!(frame.len() <= room.capacity(), "the buffer has room for the whole frame");
         room.extend_from_slice(&frame[100..]);
         assert_eq!(ids(&mut incoming), [1]);
-        assert!(incoming.buffer().capacity() <= KEPT_BYTES_MAX);
+        assert!(incoming.buffer().capacity() <= KEPT_BUFFER_BYTES_MAX);
     }
 }

@@ -41,7 +41,7 @@ struct World {
     now: Time,
     machines: Vec<Machine>,
     restarts: Vec<u32>,
-    flights: Vec<InFlight>,
+    in_flight: Vec<InFlight>,
     next_id: u64,
     /// All clusters that were ever formed.
     clusters: BTreeSet<ClusterId>,
@@ -92,8 +92,8 @@ impl World {
         };
         let machines: Vec<Machine> = peers.iter().enumerate().map(machine).collect();
         let restarts = vec![0; machines.len()];
-        let (flights, clusters) = (Vec::new(), BTreeSet::new());
-        World { now, machines, restarts, flights, next_id: 100, clusters }
+        let (in_flight, clusters) = (Vec::new(), BTreeSet::new());
+        World { now, machines, restarts, in_flight, next_id: 100, clusters }
     }
 
     fn three() -> World {
@@ -105,6 +105,7 @@ impl World {
         ])
     }
 
+    /// Runs the timers of machine `at`, and puts the requests that it sends in flight.
     fn wake(&mut self, at: usize) {
         let machine = &mut self.machines[at];
         if machine.formed.is_some() {
@@ -112,7 +113,7 @@ impl World {
         }
         for ask in machine.bootstrap.wake(self.now) {
             let (restarts, address) = (self.restarts[at], ask.address);
-            self.flights.push(InFlight::Request { requester: at, restarts, ask: ask.id, address });
+            self.in_flight.push(InFlight::Request { requester: at, restarts, ask: ask.id, address });
         }
     }
 
@@ -131,10 +132,10 @@ impl World {
     }
 
     fn deliver(&mut self, flight: usize) {
-        match self.flights.swap_remove(flight) {
+        match self.in_flight.swap_remove(flight) {
             InFlight::Request { requester, restarts, ask, address } => {
                 let hello = self.hello_at(&address);
-                self.flights.push(InFlight::Answer { requester, restarts, ask, hello });
+                self.in_flight.push(InFlight::Answer { requester, restarts, ask, hello });
             }
             InFlight::Answer { requester, restarts, ask, hello } => {
                 if self.restarts[requester] == restarts && self.machines[requester].formed.is_none()
@@ -181,7 +182,7 @@ impl World {
             for at in 0..self.machines.len() {
                 self.wake(at);
             }
-            while !self.flights.is_empty() {
+            while !self.in_flight.is_empty() {
                 self.deliver(0);
             }
             for at in 0..self.machines.len() {
@@ -198,12 +199,13 @@ impl World {
         formation.membership = formation_of(&members.collect::<Vec<_>>()).membership;
     }
 
+    /// The clusters that are currently stored on at least one disk.
     fn live_clusters(&self) -> BTreeSet<ClusterId> {
         let formed = self.machines.iter().filter_map(|machine| machine.formed.as_ref());
         formed.map(|formation| formation.cluster).collect()
     }
 
-    fn why(&self, at: usize) -> &str {
+    fn wait_reason(&self, at: usize) -> &str {
         match self.machines[at].bootstrap.decision() {
             BootstrapDecision::Wait(why) => why,
             other => panic!("it is not waiting: {other:?}"),
@@ -241,14 +243,14 @@ fn no_cluster_forms_before_all_nodes_have_answered() {
             world.wake(at);
         }
         // The third machine is not running: requests to it are lost.
-        world.flights.retain(
+        world.in_flight.retain(
             |flight| !matches!(flight, InFlight::Request { address, .. } if address == "host:8003"),
         );
-        while !world.flights.is_empty() {
+        while !world.in_flight.is_empty() {
             world.deliver(0);
         }
     }
-    assert!(world.why(0).contains("host:8003 (no answer within 1 s)"), "{}", world.why(0));
+    assert!(world.wait_reason(0).contains("host:8003 (no answer within 1 s)"), "{}", world.wait_reason(0));
     world.settle();
     assert_eq!(world.live_clusters().len(), 1);
 }
@@ -260,7 +262,7 @@ fn a_node_that_crashed_early_adopts_the_cluster_of_the_others() {
     for _ in 0..10 {
         world.now = world.now + Duration::from_millis(200);
         (0..3).for_each(|at| world.wake(at));
-        while !world.flights.is_empty() {
+        while !world.in_flight.is_empty() {
             world.deliver(0);
         }
     }
@@ -270,7 +272,7 @@ fn a_node_that_crashed_early_adopts_the_cluster_of_the_others() {
     assert_eq!(world.machines[2].formed, None);
     world.now = world.now + Duration::from_millis(200);
     world.wake(2);
-    while !world.flights.is_empty() {
+    while !world.in_flight.is_empty() {
         world.deliver(0);
     }
     assert!(matches!(world.machines[2].bootstrap.decision(), BootstrapDecision::Adopt(_)));
@@ -291,7 +293,7 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     let now = world.now;
     world.machines[2].bootstrap.not_admitted(now, "another change is under way".to_owned());
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8002"), "asks node2 next");
-    let why = world.why(2).to_owned();
+    let why = world.wait_reason(2).to_owned();
     for part in [&cluster.to_string(), "another change is under way"] {
         assert!(why.contains(part), "{why}");
     }
@@ -301,7 +303,7 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     world.add_to_cluster(0, 2);
     world.now = world.now + Duration::from_secs(1);
     world.wake(2);
-    while !world.flights.is_empty() {
+    while !world.in_flight.is_empty() {
         world.deliver(0);
     }
     assert_eq!(world.machines[2].bootstrap.decision(), &BootstrapDecision::Join(cluster));
@@ -316,17 +318,17 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     let mut world = World::three();
     world.settle();
     let cluster = *world.live_clusters().first().expect("a cluster has formed");
-    let listen = Duration::from_secs(2);
+    let form_after = Duration::from_secs(2);
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         world.wipe(at);
         let (me, now) = (world.machines[at].identity.clone(), world.now);
-        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], listen, "0", now);
+        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
     }
     let run_for = |world: &mut World, tenths: u32| {
         for _ in 0..tenths {
             world.now = world.now + Duration::from_millis(100);
             (0..3).for_each(|at| world.wake(at));
-            while !world.flights.is_empty() {
+            while !world.in_flight.is_empty() {
                 world.deliver(0);
             }
         }
@@ -339,7 +341,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     let now = world.now;
     world.machines[1].bootstrap.called_by(now, spec("host:8001"));
     run_for(&mut world, 50);
-    assert!(!decides(&world, 1) && !decides(&world, 2), "there is a cluster");
+    assert!(!decides(&world, 1) && !decides(&world, 2), "both know that a cluster exists");
     assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
     (1..3).for_each(|at| world.persist(at));
     assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
@@ -347,7 +349,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     // Without the contact from the surviving member, the two would have formed a cluster.
     for (at, peer) in [(1, "host:8003"), (2, "host:8002")] {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
-        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], listen, "0", now);
+        world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
     }
     run_for(&mut world, 50);
     assert!(decides(&world, 1) && decides(&world, 2));
@@ -370,17 +372,17 @@ fn damaged_members_never_form_a_second_cluster() {
         for _ in 0..50 {
             world.now = world.now + Duration::from_millis(200);
             (1..3).for_each(|at| world.wake(at));
-            world.flights.retain(|flight| {
+            world.in_flight.retain(|flight| {
                 !matches!(flight, InFlight::Request { address, .. } if address == unreachable)
             });
-            while !world.flights.is_empty() {
+            while !world.in_flight.is_empty() {
                 world.deliver(0);
             }
         }
     };
     ask(&mut world, "host:8001");
     for at in [1, 2] {
-        let why = world.why(at);
+        let why = world.wait_reason(at);
         let parts = [&format!("disk {at} is damaged"), "no member that has its data", "kv recover"];
         assert!(parts.iter().all(|part| why.contains(*part)), "{why}");
         assert_eq!(world.machines[at].bootstrap.member_to_ask(), None);
@@ -404,7 +406,7 @@ fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
     let ask = |world: &mut World| {
         world.now = world.now + Duration::from_secs(1);
         (0..3).for_each(|at| world.wake(at));
-        while !world.flights.is_empty() {
+        while !world.in_flight.is_empty() {
             world.deliver(0);
         }
     };
@@ -421,7 +423,7 @@ fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
     world.restart(2);
     ask(&mut world);
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), None);
-    let why = world.why(2).to_owned();
+    let why = world.wait_reason(2).to_owned();
     assert!(why.contains("kv member add node3 host:8003") && why.contains("--join"), "{why}");
     world.add_to_cluster(0, 2);
     ask(&mut world);
@@ -436,7 +438,7 @@ fn two_nodes_with_the_same_name_are_reported_with_their_addresses() {
     world.settle();
     assert!(world.clusters.is_empty());
     for at in 0..3 {
-        let why = world.why(at);
+        let why = world.wait_reason(at);
         assert!(why.contains("two nodes are called node1"), "{why}");
         assert!(why.contains("host:8001") && why.contains("host:8002"), "{why}");
     }
@@ -448,7 +450,7 @@ fn different_sets_are_reported_with_the_flag_to_correct() {
         World::new(&[&["host:8002"], &["host:8001", "host:8003"], &["host:8001", "host:8002"]]);
     world.settle();
     assert!(world.clusters.is_empty());
-    let why = world.why(0);
+    let why = world.wait_reason(0);
     for part in [
         "different sets",
         "node1 (host:8001) would form with node1 (host:8001), node2 (host:8002)",
@@ -457,7 +459,7 @@ fn different_sets_are_reported_with_the_flag_to_correct() {
     ] {
         assert!(why.contains(part), "{part:?} is not in {why:?}");
     }
-    assert!(world.why(1).contains("start node1 with --peers"), "{}", world.why(1));
+    assert!(world.wait_reason(1).contains("start node1 with --peers"), "{}", world.wait_reason(1));
 }
 
 #[test]
@@ -465,14 +467,14 @@ fn a_name_in_peers_is_checked() {
     let mut world = World::new(&[&["node3=host:8002"], &["node1=host:8001"]]);
     world.settle();
     assert!(world.clusters.is_empty());
-    assert!(world.why(0).contains("its own name is node2"), "{}", world.why(0));
+    assert!(world.wait_reason(0).contains("its own name is node2"), "{}", world.wait_reason(0));
 }
 
 #[test]
 fn a_node_does_not_form_a_cluster_only_with_itself() {
     let mut world = World::new(&[&["host:8001", "alias:8001"]]);
     world.settle();
-    assert!(world.why(0).contains("leave --peers out"), "{}", world.why(0));
+    assert!(world.wait_reason(0).contains("leave --peers out"), "{}", world.wait_reason(0));
 }
 
 #[test]
@@ -490,8 +492,8 @@ fn no_cluster_forms_with_a_node_of_another_protocol() {
     assert!(matches!(bootstrap.decision(), BootstrapDecision::Wait(why) if why.contains("9.0.0")));
 }
 
-/// An answer counts only if its request was sent after the set of founding nodes was complete, and
-/// the request has not timed out.
+/// An answer counts only if its request has not timed out, and was sent when the node already knew
+/// all founding members.
 #[test]
 fn only_answers_to_current_requests_count() {
     let (me, other) = (identity(1, 1), identity(2, 2));
@@ -547,7 +549,7 @@ fn a_hello_is_the_same_after_json_and_invalid_ones_are_refused() {
             peers: vec!["localhost:8002".to_owned()],
             ..fresh_hello(&identity(u64::MAX, 1), &[identity(2, 2)])
         };
-        let json = serde_json::to_string(&hello).expect("strings and numbers");
+        let json = serde_json::to_string(&hello).expect("a hello can be serialized");
         assert_eq!(read_hello(&json), Ok(hello));
     }
     let golden = r#"{"node_id":"0000000000000001","name":"node1","address":"host:8001",
@@ -574,7 +576,7 @@ enum Event {
     Wake(usize),
     /// Delivers a random request or answer, so that they can overtake each other.
     Deliver(prop::sample::Index),
-    /// Like `Deliver`, but not for requests of this machine. Its requests are slow, so that the
+    /// Like `Deliver`, but not for requests of this machine. This delays its requests, so that the
     /// other machines can decide first.
     DeliverOther(usize, prop::sample::Index),
     Lose(prop::sample::Index),
@@ -607,19 +609,19 @@ impl World {
     fn handle(&mut self, event: &Event) {
         match event {
             Event::Wake(at) => self.wake(*at),
-            Event::Deliver(which) if !self.flights.is_empty() => {
-                self.deliver(which.index(self.flights.len()));
+            Event::Deliver(which) if !self.in_flight.is_empty() => {
+                self.deliver(which.index(self.in_flight.len()));
             }
             Event::DeliverOther(slow, which) => {
-                let others: Vec<usize> = (0..self.flights.len())
-                    .filter(|flight| self.flights[*flight].requester() != *slow)
+                let others: Vec<usize> = (0..self.in_flight.len())
+                    .filter(|flight| self.in_flight[*flight].requester() != *slow)
                     .collect();
                 if !others.is_empty() {
                     self.deliver(others[which.index(others.len())]);
                 }
             }
-            Event::Lose(which) if !self.flights.is_empty() => {
-                self.flights.swap_remove(which.index(self.flights.len()));
+            Event::Lose(which) if !self.in_flight.is_empty() => {
+                self.in_flight.swap_remove(which.index(self.in_flight.len()));
             }
             Event::Deliver(_) | Event::Lose(_) => {}
             Event::AdvanceTime(millis) => self.now = self.now + Duration::from_millis(*millis),
@@ -656,15 +658,15 @@ proptest! {
             prop_assert!(world.live_clusters().len() <= 1, "there are two clusters");
             for machine in world.machines.iter() {
                 let id = machine.identity.node_id;
-                let fits = machine.formed.as_ref().is_none_or(|f| f.membership.is_voter(id));
-                prop_assert!(fits, "a node is in a cluster without being a member");
+                let is_member_or_unformed = machine.formed.as_ref().is_none_or(|f| f.membership.is_voter(id));
+                prop_assert!(is_member_or_unformed, "a node is in a cluster without being a member");
             }
         }
     }
 }
 
-/// If all nodes were started with `--join`, they would wait forever, so they report that one must
-/// be started without it.
+/// Nodes that are all started with `--join` would wait forever. So each reports that one node must
+/// be started without that flag.
 #[test]
 fn a_node_that_joins_says_that_there_is_no_cluster() {
     let identity = |id: u64| Identity {

@@ -144,10 +144,10 @@ fn a_received_command_has_its_own_buffer() {
     let command = Bytes::from(vec![b'x'; 600]);
     let entries = vec![entry(1, 1, Payload::Command(command))];
     let mut buffer = frame(Body::Append { prev: at(0, 0), entries, commit: Index(0) });
-    let held = buffer.as_ptr_range();
+    let read_buffer = buffer.as_ptr_range();
     let (_, message) = FrameDecoder::new(1000).decode(&mut buffer).unwrap().unwrap();
     let Body::Append { entries, .. } = message.body else { panic!("an append") };
     let Payload::Command(command) = &entries[0].payload else { panic!("a command") };
-    assert!(!held.contains(&command.as_ptr()));
+    assert!(!read_buffer.contains(&command.as_ptr()));
     assert!(command.is_unique(), "its buffer must not be shared");
 }

@@ -34,20 +34,20 @@ fn membership() -> impl Strategy<Value = Membership> {
     let role = (0..4_u8, any::<bool>());
     btree_map(any::<u64>(), (member, role), 1..8).prop_map(|all| {
         let first = *all.keys().next().expect("at least one");
-        let of = |wanted: &dyn Fn(u8, bool) -> bool| -> BTreeSet<NodeId> {
+        let ids_where = |wanted: &dyn Fn(u8, bool) -> bool| -> BTreeSet<NodeId> {
             let chosen = all.iter().filter(|(id, (_, (role, joint)))| {
                 let role = if **id == first { 0 } else { *role };
                 wanted(role, *joint)
             });
             chosen.map(|(id, _)| NodeId(*id)).collect()
         };
-        let voters: BTreeSet<NodeId> = of(&|role, _| role == 0);
-        let mut readers: BTreeSet<NodeId> = of(&|role, _| role == 1);
+        let voters: BTreeSet<NodeId> = ids_where(&|role, _| role == 0);
+        let mut readers: BTreeSet<NodeId> = ids_where(&|role, _| role == 1);
         let mut learners: BTreeMap<NodeId, LearnerGoal> = BTreeMap::new();
         learners.extend(readers.pop_last().map(|id| (id, LearnerGoal::Replacement(NodeId(first)))));
         learners.extend(readers.into_iter().map(|id| (id, LearnerGoal::Reader)));
-        learners.extend(of(&|role, _| role == 3).into_iter().map(|id| (id, LearnerGoal::Voter)));
-        let outgoing = of(&|role, joint| role == 2 || (role == 0 && joint));
+        learners.extend(ids_where(&|role, _| role == 3).into_iter().map(|id| (id, LearnerGoal::Voter)));
+        let outgoing = ids_where(&|role, joint| role == 2 || (role == 0 && joint));
         let members = all.iter().map(|(id, (member, _))| (NodeId(*id), member.clone())).collect();
         Membership::new(members, voters, outgoing, learners).expect("valid by construction")
     })
@@ -285,6 +285,7 @@ fn assert_valid(message: &Message) {
     }
 }
 
+/// The error with which the decoder refuses this frame.
 fn refusal(frame: &BytesMut) -> String {
     decode(frame).expect_err("the frame is refused")
 }

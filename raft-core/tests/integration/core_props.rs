@@ -24,10 +24,11 @@ const STEPS: usize = 720;
 /// If there are more messages in transit than this, the oldest are lost.
 const IN_TRANSIT_MAX: usize = 120;
 
-/// The maximum number of replays to shorten a failing schedule.
+/// How many replays may be spent on shortening a failing schedule.
 const REPLAYS_MAX: u32 = 1_500;
 
-/// What happened in a run. The test checks that the schedules cause enough events.
+/// What happened in a run. The test uses it to check that enough schedules reach interesting cases,
+/// such as a change of leader.
 #[derive(Clone, Copy, Debug, Default)]
 struct Coverage {
     committed: u64,
@@ -73,7 +74,7 @@ fn random_schedules_keep_all_invariants_and_end_with_equal_states() {
         ("restart a node", 45, share(|coverage| 1 <= coverage.restarts)),
     ];
     for (what, least, share) in shares {
-        assert!(least <= share, "only {share} of 100 seeds {what}: {shares:?}");
+        assert!(least <= share, "only {share} % of the seeds {what}: {shares:?}");
     }
 }
 
@@ -107,7 +108,7 @@ fn replay(lines: &[String]) -> Result<Coverage, String> {
     })
 }
 
-/// Ends all failures, and checks that the members elect a leader and get the same state.
+/// Heals all faults, and checks that the members elect a leader and reach the same state.
 fn heal_and_check(story: &mut Story) -> Coverage {
     let ids = story.cluster.ids();
     story.run("heal\nfree\nimmediate");
@@ -257,12 +258,12 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
         76..81 => format!("tick {}ms", 1 + rng.below(150)),
         81..90 => {
             let leader = cluster.leader().map_or(node, |leader| leader.0);
-            let at = if percent(rng, 90) { leader } else { node };
+            let at = if chance_percent(rng, 90) { leader } else { node };
             format!("put {at} w{step}")
         }
         90..93 => format!("read {node}"),
         _ if fault_rate == 0 => format!("sync {node}"),
-        93 if percent(rng, 50) => {
+        93 if chance_percent(rng, 50) => {
             let leader = cluster.leader().map_or(node, |leader| leader.0);
             match rng.below(5) {
                 0 | 1 => format!("join {leader} {node}"),
@@ -271,27 +272,27 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
                 _ => format!("remove {leader} {node}"),
             }
         }
-        93 if percent(rng, 30 * fault_rate) => format!("crash {node} kept={}", rng.below(3)),
+        93 if chance_percent(rng, 30 * fault_rate) => format!("crash {node} kept={}", rng.below(3)),
         93..95 => format!("restart {node}"),
-        95 if percent(rng, 20 * fault_rate) && node != other => format!("cut {node}->{other}"),
-        95 if percent(rng, 10 * fault_rate) => format!("cut {node}"),
+        95 if chance_percent(rng, 20 * fault_rate) && node != other => format!("cut {node}->{other}"),
+        95 if chance_percent(rng, 10 * fault_rate) => format!("cut {node}"),
         95 | 96 => "heal".to_string(),
         97 if node != other => format!("peer-down {node} {other}"),
         98 if node != other => format!("transfer {node} {other}"),
         98 => format!("snapshot {node}"),
-        99 if percent(rng, 20) => "corrupt snapshot".to_string(),
-        _ if percent(rng, 30) => format!("hold-effects {node}"),
+        99 if chance_percent(rng, 20) => "corrupt snapshot".to_string(),
+        _ if chance_percent(rng, 30) => format!("hold-effects {node}"),
         _ => format!("free-effects {node}"),
     }
 }
 
 /// Returns true with a probability of `percent` percent.
-fn percent(rng: &mut Rng, percent: u64) -> bool {
+fn chance_percent(rng: &mut Rng, percent: u64) -> bool {
     rng.below(100) < percent
 }
 
 /// Returns a line that applies `command` to one message in transit, usually the oldest.
 fn message_command(rng: &mut Rng, in_transit: usize, command: &str) -> String {
-    let nth = if percent(rng, 60) { 1 } else { 1 + rng.below(in_transit as u64) };
+    let nth = if chance_percent(rng, 60) { 1 } else { 1 + rng.below(in_transit as u64) };
     format!("{command} nth={nth}")
 }

@@ -94,7 +94,7 @@ impl DiskWithFiles {
     /// can be compared.
     fn act(&mut self, action: &Action) -> Result<Vec<u8>, std::io::ErrorKind> {
         let DiskWithFiles { disk, files } = self;
-        let shown =
+        let contents =
             |file: &Option<Box<dyn DiskFile>>| file.as_ref().map_or(vec![], |it| read(&**it));
         let result = match *action {
             Action::Create(file) => disk.create(NAMES[file]).map(|new| {
@@ -103,7 +103,7 @@ impl DiskWithFiles {
             }),
             Action::Open(file) => disk.open(NAMES[file]).map(|again| {
                 files[file] = Some(again);
-                shown(&files[file])
+                contents(&files[file])
             }),
             Action::Write { file, offset, length, byte } => {
                 let Some(open) = &mut files[file] else { return Ok(vec![]) };
@@ -130,7 +130,7 @@ impl DiskWithFiles {
                 if from != to {
                     files[to] = files[from].take();
                 }
-                shown(&files[to])
+                contents(&files[to])
             }),
             Action::Remove(file) => disk.remove(NAMES[file]).map(|()| {
                 files[file] = None;
@@ -225,8 +225,9 @@ fn nothing_can_be_read_without_the_secret() {
         let used = stored.chunks(512).filter(|sector| sector.iter().any(|it| *it != 0));
         sectors.extend(used.map(<[u8]>::to_vec));
     }
-    // Distinct sectors: 3 salts, 2 lengths ("one" and "two" are equally long), 5 data sectors each
-    // for "one" and "two" (the same text, encrypted differently), and 1 for META.
+    // The distinct sectors are: 3 with the salt of a file, 2 with the length of a file ("one" and
+    // "two" are equally long), 5 with the data of "one", 5 with the data of "two" (the same text,
+    // encrypted differently), and 1 with the data of META.
     assert_eq!(sectors.len(), 3 + 2 + 5 + 5 + 1);
 
     let files = Arc::new(FileDisk::read_only(dir.path()));
@@ -235,9 +236,9 @@ fn nothing_can_be_read_without_the_secret() {
     assert_eq!(disk.list("").unwrap(), [LOCK, META, "one", "two"]);
 }
 
-/// Starts a node three times. The first start is killed. The second may see file names that are not
-/// durable yet, and ends in a power failure. The third must succeed. The test tries every disk
-/// operation as the point of each crash.
+/// Starts a node three times. The first time, the process is killed during startup. The second
+/// time, it may see file names that are not durable yet, and the power fails during startup. The
+/// third start must succeed. The test tries every disk operation as the point of each crash.
 #[test]
 fn crashes_while_the_directory_is_created_are_survived() {
     let start = |disk: &SimulatedDisk| DataDir::open(open(disk)?, Some("node1"), 7).map(|_| ());

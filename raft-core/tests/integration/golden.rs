@@ -56,7 +56,7 @@ fn stories_have_a_title_and_an_outcome() {
     }
 }
 
-/// Checks the comparison itself.
+/// Tests the helper `difference`.
 #[test]
 fn a_changed_line_is_a_difference() {
     let shown = difference("cluster 3\n---\nn1 a\n", "cluster 3\n---\nn1 b\n");

@@ -24,6 +24,7 @@ struct Machine {
     node: Node<Ledger>,
 }
 
+/// Changes the options for tests: no wait before forming, and the node settings of `node_support`.
 fn fast(member: MemberOptions) -> MemberOptions {
     let node = NodeOptions { request_timeout: TIMEOUT, ..options() };
     MemberOptions { form_after: Some(Duration::ZERO), join_timeout: TIMEOUT, node, ..member }
@@ -48,8 +49,9 @@ fn start_new(network: &InMemoryNetwork, address: &'static str, options: MemberOp
     try_start(network, address, SimulatedDisk::default(), options).unwrap()
 }
 
-/// Three members that have applied the command `first`. The leader is the last one.
-fn three(network: &InMemoryNetwork, options: &MemberOptions) -> Vec<Machine> {
+/// Starts three members and returns them once they have applied the command `first`. The leader is
+/// the last one.
+fn start_three(network: &InMemoryNetwork, options: &MemberOptions) -> Vec<Machine> {
     let mut machines: Vec<Machine> = thread::scope(|scope| {
         let starting =
             THREE.map(|address| scope.spawn(move || start_new(network, address, options.clone())));
@@ -74,7 +76,7 @@ fn wait_for_voters(node: &Handle<Ledger>, voters: &[&Machine]) {
 #[test]
 fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
     let network = InMemoryNetwork::new();
-    let machines = three(&network, &fast(MemberOptions::form(THREE)));
+    let machines = start_three(&network, &fast(MemberOptions::form(THREE)));
     let submit = |number: usize| {
         (number.to_string(), machines[number % 3].node.submit_bytes(number.to_string()))
     };
@@ -87,11 +89,11 @@ fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
     network.heal();
     let results: Vec<_> = submitted.into_iter().map(|(command, it)| (command, it.wait())).collect();
     let commands = old_leader.read(|ledger| ledger.commands.clone()).wait().unwrap();
-    assert_eq!(commands.iter().collect::<BTreeSet<_>>().len(), commands.len(), "none twice");
+    assert_eq!(commands.iter().collect::<BTreeSet<_>>().len(), commands.len(), "a command was applied twice");
     for (number, (command, result)) in results.into_iter().enumerate() {
         match result {
             Ok(reply) => assert_eq!(commands[reply - 1], command),
-            // A follower's batch may have been on its way to the old leader.
+            // A follower may have forwarded the command to the old leader just as it was cut off.
             Err(SubmitError::Unknown(_)) if number % 3 != 2 => {}
             Err(error) => panic!("{command}: {error}"),
         }
@@ -103,7 +105,7 @@ fn a_submission_tells_its_position_and_whether_it_may_still_be_applied() {
     let network = InMemoryNetwork::new();
     let mut options = fast(MemberOptions::form(THREE));
     options.node.config.entry_bytes_max = 10;
-    let mut machines = three(&network, &options);
+    let mut machines = start_three(&network, &options);
     let too_large = machines[0].node.submit_bytes("eleven bytes").wait();
     assert!(matches!(too_large, Err(SubmitError::NotApplied(ProposalRefusal::TooLarge { .. }))));
     let mut submission = machines[0].node.submit_bytes("second");
@@ -159,7 +161,7 @@ fn a_directory_of_a_single_node_becomes_the_first_member() {
 #[test]
 fn members_that_have_all_moved_find_each_other() {
     let network = InMemoryNetwork::new();
-    let machines = three(&network, &fast(MemberOptions::form(THREE)));
+    let machines = start_three(&network, &fast(MemberOptions::form(THREE)));
     let disks: Vec<SimulatedDisk> = machines.into_iter().map(|it| it.disk).collect();
     let moved = ["x:1", "y:1", "z:1"];
     let restart = |(disk, address)| {
@@ -173,7 +175,7 @@ fn members_that_have_all_moved_find_each_other() {
 #[test]
 fn any_member_removes_another_unless_no_majority_would_answer() {
     let network = InMemoryNetwork::new();
-    let mut machines = three(&network, &fast(MemberOptions::form(THREE)));
+    let mut machines = start_three(&network, &fast(MemberOptions::form(THREE)));
     let dead = machines.remove(0).node.id();
     let (follower, leader) = (&machines[0], &machines[1]);
     let refused = follower.node.remove_member(leader.node.id());
@@ -251,7 +253,7 @@ impl MemberTransport for HangingTransport {
 #[test]
 fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
     let (network, options) = (InMemoryNetwork::new(), fast(MemberOptions::form(THREE)));
-    let machines = three(&network, &options);
+    let machines = start_three(&network, &options);
     let disk = machines.iter().find(|it| it.address == "a:1").unwrap().disk.clone();
     drop(machines);
 

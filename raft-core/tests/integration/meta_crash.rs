@@ -17,6 +17,8 @@ fn open(disk: &SimulatedDisk, name: Option<&str>) -> Result<DataDir, StorageErro
     DataDir::open(Arc::new(disk.clone()), name, ID)
 }
 
+/// Opens a directory that must be refused, and returns the error. Checks that the disk is
+/// unchanged.
 fn refusal(disk: &SimulatedDisk, name: Option<&str>) -> StorageError {
     let before: Vec<_> = disk.paths().iter().map(|path| disk.contents(path)).collect();
     let ops = disk.ops();
@@ -26,7 +28,7 @@ fn refusal(disk: &SimulatedDisk, name: Option<&str>) -> StorageError {
     error
 }
 
-fn formed() -> Meta {
+fn formed_meta() -> Meta {
     Meta { cluster: Some(ClusterId(0xabcd)), ..Meta::create("node1", ID) }
 }
 
@@ -48,7 +50,7 @@ fn the_bytes_of_meta_never_change() {
         "524146544d455441010000003100000088776655443322110000000005000000\
          00000000000000006e6f646531eef90233"
     );
-    let formed = disk_with(&formed()).contents(META).unwrap();
+    let formed = disk_with(&formed_meta()).contents(META).unwrap();
     assert_eq!(
         hex(&formed),
         "524146544d455441010000003100000088776655443322110100000005000000\
@@ -59,7 +61,7 @@ fn the_bytes_of_meta_never_change() {
 /// Regression: a name of 64 bytes used to be accepted, although no membership can contain it.
 #[test]
 fn a_name_that_is_too_long_is_damage() {
-    let too_long = Meta { name: "n".repeat(64), ..formed() };
+    let too_long = Meta { name: "n".repeat(64), ..formed_meta() };
     assert!(refusal(&disk_with(&too_long), None).is_damage());
 }
 
@@ -87,14 +89,14 @@ fn forming_is_durable() {
     let disk = SimulatedDisk::default();
     let mut dir = open(&disk, Some("node1")).unwrap();
     dir.form(ClusterId(0xabcd)).unwrap();
-    assert_eq!(*dir.meta(), formed());
-    assert_eq!(Meta::load(&disk.durable_image()).unwrap(), Some(formed()));
+    assert_eq!(*dir.meta(), formed_meta());
+    assert_eq!(Meta::load(&disk.durable_image()).unwrap(), Some(formed_meta()));
 }
 
 #[test]
 #[should_panic(expected = "another cluster")]
 fn a_disk_never_changes_its_cluster() {
-    let mut dir = open(&disk_with(&formed()), None).unwrap();
+    let mut dir = open(&disk_with(&formed_meta()), None).unwrap();
     let _ = dir.form(ClusterId(1));
 }
 
@@ -119,7 +121,7 @@ fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
             images += 1;
             let found = Meta::load(&image).expect("META is valid or missing");
             let fresh = Meta::create("node1", ID);
-            let known = [None, Some(fresh), Some(formed())];
+            let known = [None, Some(fresh), Some(formed_meta())];
             let stage =
                 known.iter().position(|known| *known == found).expect("one of the three states");
             let reported = if finished { 2 } else { usize::from(made) };
@@ -129,7 +131,7 @@ fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
             );
             // The next start completes the formation.
             form(&image).unwrap();
-            assert_eq!(Meta::load(&image.durable_image()).unwrap(), Some(formed()));
+            assert_eq!(Meta::load(&image.durable_image()).unwrap(), Some(formed_meta()));
         }
     }
     assert!(20 < images, "there were only {images} images");
@@ -154,7 +156,7 @@ fn a_meta_that_was_read_survives_the_next_crash() {
         let unsynced = !disk.unsynced().is_empty();
         let seen = open(&disk, Some("node1")).unwrap().meta().clone();
         assert_eq!(Meta::load(&disk.durable_image()).unwrap(), Some(seen.clone()));
-        formed_in_cache += u32::from(seen == formed() && unsynced);
+        formed_in_cache += u32::from(seen == formed_meta() && unsynced);
     }
     assert!(0 < formed_in_cache, "META was never read before it was synced");
 }
@@ -179,19 +181,19 @@ fn a_disk_error_is_returned_and_loses_nothing() {
 
 #[test]
 fn every_flipped_bit_and_every_cut_is_damage() {
-    let bytes = disk_with(&formed()).contents(META).unwrap();
+    let bytes = disk_with(&formed_meta()).contents(META).unwrap();
     for bit in 0..bytes.len() as u64 * 8 {
-        let disk = disk_with(&formed());
+        let disk = disk_with(&formed_meta());
         disk.flip_bit(META, bit);
         let error = refusal(&disk, Some("node1"));
         assert!(error.is_damage(), "bit {bit}: {error}");
     }
     for len in 0..bytes.len() {
-        let disk = disk_with(&formed());
+        let disk = disk_with(&formed_meta());
         disk.cut(META, len as u64);
         assert!(refusal(&disk, None).is_damage(), "cut to {len}");
     }
-    let disk = disk_with(&formed());
+    let disk = disk_with(&formed_meta());
     disk.put(META, &[&bytes[..], b"more"].concat());
     assert!(refusal(&disk, None).is_damage());
     disk.put(META, &vec![b'X'; 1 << 20]);
@@ -201,7 +203,7 @@ fn every_flipped_bit_and_every_cut_is_damage() {
 
 #[test]
 fn a_newer_format_is_refused_and_both_versions_are_named() {
-    let disk = disk_with(&Meta { format: 7, ..formed() });
+    let disk = disk_with(&Meta { format: 7, ..formed_meta() });
     match refusal(&disk, None) {
         StorageError::NewerFormat { found: 7, known: 1, .. } => {}
         other => panic!("{other}"),
@@ -210,7 +212,7 @@ fn a_newer_format_is_refused_and_both_versions_are_named() {
 
 #[test]
 fn another_name_is_refused_and_the_right_one_is_named() {
-    let disk = disk_with(&formed());
+    let disk = disk_with(&formed_meta());
     let error = refusal(&disk, Some("node2"));
     assert!(matches!(&error, StorageError::WrongName { wanted, found, .. }
         if wanted == "node2" && found == "node1"));

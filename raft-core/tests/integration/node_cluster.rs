@@ -81,7 +81,8 @@ impl ThreeNodes {
     }
 }
 
-/// Returns all commands of a node with a linearizable read. Retries while there is no leader.
+/// Returns all commands that a node has applied, using a linearizable read. Retries while there is
+/// no leader.
 fn read(node: &Node<Ledger>) -> String {
     let end = Instant::now() + TIMEOUT;
     let bytes = node.read_before(Some(end), |ledger| ledger.commands.join(&b' ')).wait();

@@ -1,4 +1,5 @@
-//! Runs the examples. Most are compiled into this program, which is faster than building each.
+//! Runs the examples. Most are compiled into this test binary, which is faster than building each
+//! one separately.
 
 #[path = "../../examples/lock_service.rs"]
 mod lock_service;
@@ -86,12 +87,12 @@ impl Process {
     /// Waits until the node is a member, and returns its id. Skips the test harness's output.
     fn ready(&self) -> String {
         let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
-        lines.find_map(|line| Some(line.split_once("ready: ")?.1.to_owned())).expect("it starts")
+        lines.find_map(|line| Some(line.split_once("ready: ")?.1.to_owned())).expect("the process starts")
     }
 
     fn ask(&mut self, line: &str) -> String {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
-        self.lines.recv_timeout(TIMEOUT).expect("it answers")
+        self.lines.recv_timeout(TIMEOUT).expect("the process answers")
     }
 }
 
@@ -101,8 +102,8 @@ impl Drop for Process {
     }
 }
 
-/// Three free addresses. Their ports are below the ephemeral range, so they stay free during a
-/// restart.
+/// Three free addresses. Their ports are below the ephemeral range, so no outgoing connection takes
+/// them while a process restarts.
 fn free_addresses() -> Vec<String> {
     let first = 20_001 + random_bits() % 12_000;
     let addresses = (first..first + 100).map(|port| format!("127.0.0.1:{port}"));

@@ -28,7 +28,7 @@ use raft_core::types::Payload;
 /// A short wait for tests that check that something does *not* happen.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 
-fn single(disk: &SimulatedDisk) -> Node<Ledger> {
+fn start_single(disk: &SimulatedDisk) -> Node<Ledger> {
     let node = start(disk, 1, 1, options(), NoTransport);
     wait_until_ready(&node);
     node
@@ -50,7 +50,7 @@ fn pitfall_37_a_directory_opened_again_holds_what_was_acknowledged() {
 
 #[test]
 fn the_newest_entries_can_be_read_until_the_node_stops() {
-    let node = single(&SimulatedDisk::new(1));
+    let node = start_single(&SimulatedDisk::new(1));
     for command in ["a", "b", "c"] {
         apply(&node, command);
     }
@@ -148,12 +148,12 @@ fn a_wrong_membership_and_invalid_options_are_refused() {
     }
 }
 
-/// pitfall 32: a single node also acknowledges a command only after the sync. So a crash can lose
+/// pitfall 32: even a single node acknowledges a command only after the sync. So a crash can lose
 /// only commands that were not acknowledged.
 #[test]
 fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     apply(&node, "a");
     disk.hold_syncs();
     let mut ticket = node.propose(Bytes::from_static(b"b"), None);
@@ -164,8 +164,8 @@ fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
     assert!(matches!(ticket.wait(), Outcome::Applied { reply: 2, .. }));
     let after = disk.durable_image();
     node.stop().unwrap();
-    assert_eq!(ledger(&single(&before)), "a");
-    assert_eq!(ledger(&single(&after)), "a b");
+    assert_eq!(ledger(&start_single(&before)), "a");
+    assert_eq!(ledger(&start_single(&after)), "a b");
 }
 
 /// Proposals that arrive during a sync are written together in the next batch.
@@ -173,7 +173,7 @@ fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
 fn proposals_that_wait_for_a_sync_share_the_next_one() {
     const COUNT: u64 = 200;
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let before = node.metrics();
     disk.hold_syncs();
     let first = node.propose(Bytes::from_static(b"first"), None);
@@ -191,11 +191,11 @@ fn proposals_that_wait_for_a_sync_share_the_next_one() {
     assert_eq!(after.syncs - before.syncs, 2, "one sync for `first`, and one for `rest`");
 }
 
-/// pitfall 50: a failed sync ends the node, and nothing is acknowledged after it.
+/// pitfall 50: a failed sync stops the node, and nothing is acknowledged after it.
 #[test]
 fn pitfall_50_a_failed_sync_ends_the_node_and_tells_everybody() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     apply(&node, "a");
     let events = node.events();
     disk.fail_nth(OpKind::Sync, 1);
@@ -209,14 +209,14 @@ fn pitfall_50_a_failed_sync_ends_the_node_and_tells_everybody() {
     let change = node.change_membership(MembershipChange::Remove(node.id()), None);
     assert_eq!(change.wait(), Err(MembershipFailure::Refused(MembershipRefusal::Stopped)));
     assert!(node.stop().is_err());
-    assert!(ledger(&single(&disk.durable_image())).starts_with('a'));
+    assert!(ledger(&start_single(&disk.durable_image())).starts_with('a'));
 }
 
 /// With a full disk, writes are refused and reads still work. Writes resume when there is space.
 #[test]
 fn a_full_disk_refuses_then_resumes_without_a_restart() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let events = node.events();
     disk.set_free(Some(0));
     let big = "x".repeat(3000);
@@ -242,14 +242,14 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     let all = node.read(|ledger| ledger.commands.len()).wait().unwrap();
     assert!(applied < all);
     node.stop().unwrap();
-    let again = single(&disk.durable_image());
+    let again = start_single(&disk.durable_image());
     assert_eq!(again.read(|ledger| ledger.commands.len()).wait(), Ok(all));
 }
 
 #[test]
 fn the_state_is_restored_from_a_snapshot_and_the_log() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     apply(&node, "a");
     apply(&node, "b");
     let taken = node.snapshot_now().wait().expect("there are entries to snapshot");
@@ -257,7 +257,7 @@ fn the_state_is_restored_from_a_snapshot_and_the_log() {
     apply(&node, "c");
     wait_until(&node, |status| status.core.snapshot == taken.position);
     node.stop().unwrap();
-    let node = single(&disk.durable_image());
+    let node = start_single(&disk.durable_image());
     assert_eq!(node.status().core.snapshot, taken.position);
     assert_eq!(ledger(&node), "a b c");
 }
@@ -279,14 +279,14 @@ fn pitfall_45_snapshots_are_taken_when_due_again_and_again() {
     });
     assert!(2 <= node.metrics().snapshots_taken);
     node.stop().unwrap();
-    let node = single(&disk.durable_image());
+    let node = start_single(&disk.durable_image());
     assert_eq!(node.read(|ledger| ledger.commands.len()).wait(), Ok(30));
 }
 
 #[test]
 fn after_a_panic_of_the_state_machine_all_clients_get_an_answer() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let events = node.events();
     assert_eq!(propose(&node, "panic"), Outcome::Unknown(UnknownCause::Failed));
     let failed = std::iter::from_fn(|| events.recv()).last();
@@ -301,7 +301,7 @@ fn after_a_panic_of_the_state_machine_all_clients_get_an_answer() {
 #[test]
 fn a_panic_in_a_read_affects_only_that_read() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let read = node.read(|_| -> usize { panic!("this read panics") });
     assert_eq!(read.wait(), Err(ReadRefusal::Stopped));
     assert_eq!(apply(&node, "a"), 1);
@@ -341,7 +341,7 @@ fn a_full_inbox_refuses_at_once() {
 #[test]
 fn a_proposal_past_its_deadline_never_reaches_the_log() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let late = node.propose(Bytes::from_static(b"late"), Some(Instant::now()));
     assert_eq!(late.wait(), Outcome::Refused(ProposalRefusal::Deadline));
     assert_eq!(ledger(&node), "");
@@ -350,7 +350,7 @@ fn a_proposal_past_its_deadline_never_reaches_the_log() {
 #[test]
 fn a_stopped_node_has_synced_what_it_accepted() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     let events = node.events();
     let tickets: Vec<_> = (0..50).map(|_| node.propose(Bytes::from_static(b"a"), None)).collect();
     node.stop().unwrap();
@@ -360,14 +360,14 @@ fn a_stopped_node_has_synced_what_it_accepted() {
         .inspect(|outcome| assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}"))
         .count();
     assert!(matches!(std::iter::from_fn(|| events.recv()).last(), Some(NodeEvent::Stopped)));
-    let again = single(&disk.durable_image());
+    let again = start_single(&disk.durable_image());
     assert_eq!(again.read(|ledger| ledger.commands.len()).wait(), Ok(applied));
 }
 
 #[test]
 fn a_node_stops_although_its_disk_is_full() {
     let disk = SimulatedDisk::default();
-    let node = single(&disk);
+    let node = start_single(&disk);
     disk.set_free(Some(0));
     let big = Bytes::from("x".repeat(30_000));
     let tickets: Vec<_> = (0..10).map(|_| node.propose(big.clone(), None)).collect();

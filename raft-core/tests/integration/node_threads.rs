@@ -1,6 +1,6 @@
 //! Tests which threads step a node (run its Raft logic) and write its log. Clients and transports
-//! may step a node on their own threads, so these tests use many threads at once, panics during a
-//! step, and slow disks.
+//! may step a node on their own threads, so these tests cover three cases: many threads at once, a
+//! panic during a step, and a slow disk.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -109,8 +109,8 @@ fn many_threads_propose_and_read_with_a_separate_thread_for_appends() {
     propose_and_read_on_every_node(&handles(&cluster.nodes));
 }
 
-/// Blocks a sync of a follower's disk. Returns the id of the leader and the position of that
-/// follower in `nodes`.
+/// Blocks a sync of a follower's disk. Returns the id of the leader and the index of that follower
+/// in `nodes`.
 fn hold_a_sync(nodes: &[Handle<Ledger>], disks: &[SimulatedDisk]) -> (NodeId, usize) {
     apply_on_leader(nodes, "first");
     let leader = leader(nodes).expect("a leader has just applied a command").id();
@@ -149,7 +149,8 @@ fn only_the_append_thread_waits_for_the_disk() {
 }
 
 /// If the last sync was slow, the append thread does not wait for the next sync. It keeps receiving
-/// appends, so that the leader does not consider them lost. They are written with the next batch.
+/// appends, so that the leader does not consider them lost. These appends are written with the next
+/// batch.
 ///
 /// On a busy machine another, quick sync can happen in between, and then the disk counts as fast
 /// again. So the test allows several attempts.

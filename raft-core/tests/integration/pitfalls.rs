@@ -30,7 +30,8 @@ fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Body {
     Body::Append { prev: at(prev.0, prev.1), entries, commit: Index(commit) }
 }
 
-/// A story with only node 1. The tests forge the messages of its peers.
+/// A story with only node 1, set up by the arguments `node` of the story command `node`. The tests
+/// forge the messages of its peers.
 fn follower(node: &str) -> Story {
     Story::of(&format!("node 1 {node}"))
 }
@@ -135,7 +136,8 @@ fn pitfall_4_two_memberships_are_cut_at_once() {
     assert!(!story.status(1).membership.is_joint());
 }
 
-/// pitfall 5: a snapshot has the membership at its last entry, not a newer, uncommitted one.
+/// pitfall 5: a snapshot stores the membership that was in force at its last entry, not a newer,
+/// uncommitted one.
 #[test]
 fn pitfall_5_snapshot_holds_the_membership_of_its_index() {
     let mut story = follower("log=1,1,1 at 3 voters 1 2 3 4 5");
@@ -202,8 +204,8 @@ fn snapshot(position: LogPosition, membership: Membership) -> (SnapshotMeta, Byt
     crate::support::storage::snapshot(position, &membership, &[])
 }
 
-/// pitfall 16: a node in a low term has the longest log. It learns the current term from a refusal
-/// and is then elected.
+/// pitfall 16: if the node with the longest log is in a low term, it learns the current term from a
+/// refused pre-vote and is then elected.
 #[test]
 fn pitfall_16_a_long_log_of_a_low_term_is_elected() {
     let mut story =
@@ -319,7 +321,7 @@ fn pitfall_23_partial_connectivity_keeps_the_leader() {
     assert_eq!(story.applied(4), ["a"]);
 }
 
-/// pitfall 25: an entry of an older term is not committed only because a majority has it.
+/// pitfall 25: being stored on a majority is not enough to commit an entry of an older term.
 #[test]
 fn pitfall_25_figure_8() {
     let mut story = Story::of(
@@ -374,8 +376,8 @@ fn pitfall_27_acknowledges_only_what_was_covered() {
     assert!(output.contains("matched 3, received 3"), "{output}");
 }
 
-/// pitfall 28: late refusals, and acknowledgements of an earlier term, do not change the progress
-/// of a follower.
+/// pitfall 28: late refusals, and acknowledgements of an earlier term, do not change what the
+/// leader knows about a follower's progress.
 #[test]
 fn pitfall_28_late_answers_do_not_move_progress_back() {
     let mut story = Story::of("cluster 3\nlead 1\nput 1 a b c\nsettle");
@@ -444,8 +446,8 @@ fn pitfall_33_an_old_sync_does_not_make_new_entries_durable() {
     assert!(output.contains("n1@3 -> n3 ack 3"), "{output}");
 }
 
-/// pitfall 33, with a snapshot in between: syncing a write from before the snapshot was installed
-/// does not make the entries after the snapshot durable.
+/// pitfall 33, for snapshots: if a write was issued before a snapshot was installed, its sync does
+/// not make the entries after the snapshot durable.
 #[test]
 fn pitfall_33_an_old_sync_does_not_make_entries_above_a_snapshot_durable() {
     let mut story = follower("term=1");
@@ -504,7 +506,8 @@ fn pitfall_35_commit_is_bounded_by_what_was_verified() {
     assert_eq!(story.status(1).committed, Index(2), "3@1 and 4@1 were not verified");
 }
 
-/// pitfall 36: a node restarts with a commit index below the entries that it had applied.
+/// pitfall 36: after a restart, the commit index may be below the entries that the node had
+/// applied. The node must apply them again.
 #[test]
 fn pitfall_36_crash_after_apply() {
     let mut story = Story::of("cluster 3\nlead 1\nput 1 a\nsettle\nrun 75ms");
@@ -567,7 +570,7 @@ fn pitfall_40_a_divergent_tail_does_not_survive_a_snapshot() {
     assert_eq!(story.applied(3), story.applied(1));
 }
 
-/// pitfall 41: answers to snapshot chunks are lost, and the follower still catches up.
+/// pitfall 41: a follower catches up even if its answers to snapshot chunks are lost.
 #[test]
 fn pitfall_41_lost_answers_do_not_end_a_snapshot_transfer() {
     let mut story = Story::of(
@@ -597,7 +600,8 @@ fn pitfall_42_a_candidate_takes_a_snapshot() {
     assert_eq!(status.snapshot, at(7, 1));
 }
 
-/// pitfall 43: a newer snapshot arrives while an older one is still being installed or restored.
+/// pitfall 43: if a newer snapshot arrives while an older one is still being installed or restored,
+/// the node ends up with the newer one.
 #[test]
 fn pitfall_43_two_snapshots_in_quick_succession() {
     let mut story = follower("term=1");

@@ -56,6 +56,7 @@ fn stopped(steps: &[Step]) -> SimulatedDisk {
     disk
 }
 
+/// The commands of the test entries at these positions, given as (index, term).
 fn words(of: &[(u64, u64)]) -> Vec<Bytes> {
     let command = |&(index, term): &(u64, u64)| match entry(index, term, 700).payload {
         raft_core::types::Payload::Command(command) => command,
@@ -82,7 +83,7 @@ fn assert_recovered(new: &SimulatedDisk, old: &SimulatedDisk) {
     let (_, old_log, expected) = read(old);
     let dir = DataDir::open(new.handle(), Some("node7"), 99).unwrap();
     let (node, cluster) = (dir.meta().node_id, dir.meta().cluster.expect("META has a cluster id"));
-    assert!(node != NODE && cluster != CLUSTER, "old nodes must not take part");
+    assert!(node != NODE && cluster != CLUSTER, "the node id and the cluster id must be new");
     let (_, recovered) = Storage::open(new.handle(), dir.meta(), options(6)).unwrap();
     assert_eq!((recovered.last(), recovered.entries.len()), (old_log.last, 0));
     assert_eq!((recovered.hard_state.term, recovered.hard_state.vote), (old_log.term, None));
@@ -95,6 +96,7 @@ fn assert_recovered(new: &SimulatedDisk, old: &SimulatedDisk) {
     assert_eq!(log.membership, Membership::of_voters([(node, me)]));
 }
 
+/// Creates a new directory from `old`, and checks the result and that `old` is unchanged.
 fn recover(old: &SimulatedDisk) {
     let (new, before) = (SimulatedDisk::default(), image(old));
     create(&new, old).unwrap();

@@ -27,8 +27,8 @@ struct Run {
     size: u64,
     /// The command of each proposal, by request number.
     commands: BTreeMap<u64, String>,
-    /// How many commands each read must see at least: all up to the latest one that was
-    /// acknowledged before the read began.
+    /// For each read, by request number: how many commands it must see at least. These are all
+    /// commands up to the latest one that was acknowledged before the read began.
     reads: BTreeMap<u64, usize>,
 }
 
@@ -137,7 +137,7 @@ impl Run {
         self.reads.insert(id, acknowledged);
     }
 
-    /// Ends all failures and waits until the cluster works.
+    /// Heals all faults and waits until the cluster works.
     fn heal(&mut self) {
         self.cluster.cut.clear();
         for id in (1..=self.size).map(n) {

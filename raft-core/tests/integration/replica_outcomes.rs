@@ -45,8 +45,8 @@ fn pitfall_32_alone_nothing_is_applied_before_the_sync() {
     assert!(matches!(cluster.outcomes[&id], Outcome::Applied { reply: 1, .. }));
 }
 
-/// pitfall 37: a restarted single node commits and applies its log again, without an answer from
-/// peers.
+/// pitfall 37: a restarted single node commits and applies its log again, although no answer from a
+/// peer ever triggers that.
 #[test]
 fn pitfall_37_a_restarted_single_node_applies_its_log_again() {
     let mut cluster = new_cluster(1);
@@ -90,7 +90,7 @@ fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
     assert!(!(1..=3).any(|id| cluster.applied(n(id)).contains("late")));
 }
 
-/// When a leader steps down, its proposals stay open, because the next leader may commit them.
+/// When a leader steps down, its proposals stay pending, because the next leader may commit them.
 #[test]
 fn a_proposal_outlives_its_leader_and_is_applied_by_the_next() {
     let mut cluster = new_cluster(3);
@@ -133,8 +133,8 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
     assert_eq!(cluster.applied(leader), "kept");
 }
 
-/// If the old leader gets a snapshot instead of the entries, it cannot know which entry was
-/// committed.
+/// If the old leader gets a snapshot instead of the entries, it cannot know whether its own entry
+/// was the one that was committed at that index.
 #[test]
 fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
     let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);
@@ -159,8 +159,8 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
 }
 
 /// The old leader receives a snapshot that ends with an entry of a later term, so its proposals at
-/// higher indexes can never be committed. Regression: they used to stay open until the next entry
-/// arrived, which might never happen.
+/// indexes above the snapshot can never be committed. Regression: they used to stay pending until
+/// the next entry arrived, which might never happen.
 #[test]
 fn a_proposal_above_a_received_snapshot_was_not_applied() {
     let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);

@@ -38,8 +38,8 @@ fn cluster_with_outdated_follower() -> (Cluster, NodeId, NodeId) {
     (cluster, leader, follower)
 }
 
-/// pitfall 36: a node crashes after it applied an entry that it had not synced. It gets the entry
-/// again.
+/// pitfall 36: a node crashes after it applied an entry that it had not synced. After the restart
+/// it gets the entry again from the new leader.
 #[test]
 fn pitfall_36_a_node_restarts_after_applying_unsynced_entries() {
     let mut cluster = new_cluster(3);
@@ -99,8 +99,8 @@ fn pitfall_41_a_restoring_follower_answers_reads_only_when_complete() {
     assert_eq!(cluster.applied(follower), cluster.applied(leader));
 }
 
-/// pitfall 43: a follower receives two snapshots in quick succession, and gets the state of the
-/// second.
+/// pitfall 43: a follower receives two snapshots in quick succession, and ends up with the state of
+/// the second.
 #[test]
 fn pitfall_43_two_snapshots_in_quick_succession() {
     let (mut cluster, leader, follower) = cluster_with_outdated_follower();

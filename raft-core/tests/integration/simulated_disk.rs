@@ -22,13 +22,14 @@ fn count_unsynced(sim: &SimulatedDisk) -> [usize; 3] {
     counts
 }
 
-/// Runs a test on the simulated disk, and in a new directory of the file system.
+/// Runs a test twice: on the simulated disk, and in a new directory of the real file system.
 fn on_both_disks(test: fn(&dyn Disk)) {
     test(&*SimulatedDisk::new(1).handle());
     let dir = tempfile::tempdir().unwrap();
     test(&FileDisk::open(dir.path().join("a/b")).unwrap());
 }
 
+/// Creates a file and syncs its contents, but not its directory entry.
 fn write_file(disk: &dyn Disk, path: &str, bytes: &[u8]) {
     let mut file = disk.create(path).unwrap();
     file.write_at(0, bytes).unwrap();
@@ -311,6 +312,7 @@ fn with_few_unsynced_changes_there_is_an_image_for_each_subset() {
 
     file.write_at(0, &[7; 5120]).unwrap();
     let images = sim.crash_images();
+    // Too many subsets: 10 images keep one sector, 10 lose one, and 11 keep a prefix.
     assert_eq!(images.len(), 10 + 10 + 11);
     let counts: BTreeSet<usize> = images.iter().map(|(_, image)| sevens(image)).collect();
     assert_eq!(counts, (0..=10).map(|sectors| sectors * 512).collect());

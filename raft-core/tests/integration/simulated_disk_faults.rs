@@ -10,7 +10,7 @@ use raft_core::storage::simulated_disk::{
 
 const SECTOR: usize = SECTOR_BYTES;
 
-/// Creates a durable file with this many bytes of value 1.
+/// Creates the durable file `a`, which has `len` bytes of value 1.
 fn file_of_ones(sim: &SimulatedDisk, len: usize) -> Box<dyn DiskFile> {
     let disk = sim.handle();
     let mut file = disk.create("a").unwrap();
@@ -20,8 +20,8 @@ fn file_of_ones(sim: &SimulatedDisk, len: usize) -> Box<dyn DiskFile> {
     file
 }
 
-/// Counts the "given up" sectors: their sync failed, so no later sync will write them.
-fn sync_failed(sim: &SimulatedDisk) -> usize {
+/// Counts the sectors whose sync has failed. No later sync will write them.
+fn count_sync_failed(sim: &SimulatedDisk) -> usize {
     let sync_failed = |item: &Unsynced| matches!(item, Unsynced::Sector { sync_failed: true, .. });
     sim.unsynced().iter().filter(|item| sync_failed(item)).count()
 }
@@ -81,7 +81,7 @@ fn pitfall_50_a_sync_after_a_failed_one_does_not_make_its_bytes_durable() {
         file.sync().unwrap_err();
         file.write_at(2 * SECTOR as u64, &[3; SECTOR]).unwrap();
         file.sync().unwrap();
-        assert_eq!((sim.unsynced().len(), sync_failed(&sim)), (1, 1));
+        assert_eq!((sim.unsynced().len(), count_sync_failed(&sim)), (1, 1));
         assert_eq!(sim.contents("a").unwrap()[..SECTOR], [2; SECTOR]);
         assert_eq!(sim.durable_image().contents("a").unwrap()[..SECTOR], [1; SECTOR]);
 
@@ -112,13 +112,13 @@ fn after_a_failed_sync_a_new_process_may_or_may_not_see_the_bytes() {
         sim.crash(Crash::Process);
         let still_there = sim.contents("a").unwrap() == [2; SECTOR];
         seen += usize::from(still_there);
-        assert_eq!(sync_failed(&sim), usize::from(still_there));
+        assert_eq!(count_sync_failed(&sim), usize::from(still_there));
     }
     assert!((30..70).contains(&seen), "{seen}");
 }
 
 #[test]
-fn writing_the_same_bytes_again_makes_a_given_up_sector_durable() {
+fn after_a_failed_sync_writing_the_same_bytes_again_makes_them_durable() {
     let sim = SimulatedDisk::new(1);
     let mut file = file_of_ones(&sim, SECTOR);
     file.write_at(0, &[2; SECTOR]).unwrap();
@@ -225,9 +225,9 @@ fn bits_can_be_flipped_and_files_cut_without_a_process() {
     assert_eq!(sim.durable_image().contents("a").unwrap().len(), 514);
 }
 
-/// The "fuse" in the name is the limit on operations that `stop_after_ops` sets.
+/// Reads do not count against the limit.
 #[test]
-fn a_fuse_allows_a_number_of_changes_and_then_stops_the_disk() {
+fn stop_after_ops_allows_a_number_of_changes_and_then_stops_the_disk() {
     let sim = SimulatedDisk::new(1);
     let mut file = file_of_ones(&sim, 512);
     sim.stop_after_ops(Some(2));

@@ -64,7 +64,8 @@ fn positions(of: &SnapshotStore) -> Vec<LogPosition> {
     of.list().unwrap()
 }
 
-/// Sends a snapshot in chunks. `wire` can change the chunks in transit.
+/// Sends a snapshot in chunks. `wire` gets each chunk with its offset, and returns the bytes that
+/// arrive.
 fn send(
     from: &SnapshotStore,
     to: &SnapshotStore,
@@ -173,7 +174,7 @@ fn pitfall_44_a_crash_while_writing_leaves_all_or_nothing() {
         let meta = try_write(&snapshots, at(5, 2), &[&[1; 700], &[2; 900]])?;
         Ok(meta)
     };
-    crash_everywhere(&old, attempt, &before);
+    check_every_crash_point(&old, attempt, &before);
 }
 
 /// pitfall 44, for a snapshot that is received from the leader.
@@ -188,12 +189,13 @@ fn pitfall_44_a_crash_while_receiving_leaves_all_or_nothing() {
         send(&leader, &snapshots, &sent, 1000, |_, chunk| chunk)?;
         Ok(sent.clone())
     };
-    crash_everywhere(&old, attempt, &before);
+    check_every_crash_point(&old, attempt, &before);
 }
 
 /// Runs `attempt` once for each disk operation and stops the disk after that operation. Then checks
-/// every disk state that a crash could leave.
-fn crash_everywhere<E>(
+/// every disk state that a crash could leave. Each attempt starts from a copy of the disk `old`,
+/// which contains the snapshot `before`.
+fn check_every_crash_point<E>(
     old: &SimulatedDisk,
     attempt: impl Fn(&SimulatedDisk) -> Result<SnapshotMeta, E>,
     before: &SnapshotMeta,

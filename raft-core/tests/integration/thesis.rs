@@ -172,7 +172,7 @@ fn an_append_without_its_predecessor_is_refused() {
 /// 3.5: a follower removes an entry that conflicts with the leader's, and all entries after it.
 #[test]
 fn conflicting_entries_are_deleted() {
-    // given a follower with a tail of term 2
+    // given a follower whose last three entries are of term 2
     let mut story = Story::of("node 1 log=1,1,2,2,2 term=3");
     // when the leader of term 3 sends a different entry for index 3
     story.forge(2, 1, 3, append((2, 1), vec![entry(3, 3)], 0));
@@ -183,7 +183,7 @@ fn conflicting_entries_are_deleted() {
 /// 3.5: the six followers of figure 3.6 all get the log of the leader.
 #[test]
 fn figure_3_6_every_follower_is_repaired() {
-    // given the logs of the figure: the leader's, and a to f
+    // given the logs of the figure: the leader's, and those of the followers a to f
     let logs = [
         "1,1,1,4,4,5,5,6,6,6",
         "1,1,1,4,4,5,5,6,6",
@@ -346,12 +346,12 @@ fn vote_requests_of_disruptive_servers_are_ignored() {
 #[test]
 fn joint_consensus_needs_both_majorities() {
     for away in [[2, 3], [4, 5]] {
-        // given the old voters 1 2 3 and the new voters 1 4 5, both in force from entry 2 on
+        // given a joint membership in entry 2, with the old voters 1 2 3 and the new voters 1 4 5
         let mut story = Story::new();
         for node in 1..=5 {
             story.run(&format!("node {node} log=1,1 at 2 voters 1 4 5 outgoing 1 2 3"));
         }
-        // when two voters of one side are disconnected
+        // when two of the old voters, or two of the new ones, are disconnected
         let cut = away.map(|node| format!("cut {node}")).join("\n");
         story.run(&format!("{cut}\ncampaign 1\nsettle"));
         // then no leader is elected,
@@ -378,8 +378,8 @@ fn a_snapshot_replaces_what_is_compacted() {
     assert_eq!(story.voters(3), [1, 2, 3]);
 }
 
-/// 6.2: a follower names its leader when it refuses a proposal. A leader steps down if it has heard
-/// from no majority for an election timeout.
+/// 6.2: a follower names its leader when it refuses a proposal. A leader steps down if it has not
+/// heard from a majority for an election timeout.
 #[test]
 fn clients_find_the_leader() {
     // given a follower that knows its leader

@@ -22,7 +22,8 @@ fn tcp(access: Access) -> TcpTransport {
     TcpTransport::bind_with("127.0.0.1:0", TcpOptions { access, ..TcpOptions::default() }).unwrap()
 }
 
-/// Returns a function that binds new addresses in one network.
+/// Returns a function that creates a transport at a new address on each call, all in the same
+/// network.
 fn in_memory() -> impl FnMut() -> InMemoryTransport {
     let (network, mut ports) = (InMemoryNetwork::new(), 1..);
     move || network.bind(&format!("host:{}", ports.next().unwrap()))
@@ -127,7 +128,7 @@ fn message(id: u64) -> Message {
     Message { from: NodeId(1), to: NodeId(2), term: Term(1), id, body: Body::ReadIndex }
 }
 
-/// The greeting of a connection for votes and heartbeats, without a secret.
+/// The handshake bytes that open a connection for votes and heartbeats, when no secret is used.
 fn greeting() -> Vec<u8> {
     [&b"RAFTTCP1"[..], &[0; 34]].concat()
 }
@@ -205,7 +206,8 @@ fn tcp_connects_only_nodes_with_the_same_secret() {
     assert!(is_refused(ask(secret(2), &server.address()), "another secret"));
     assert!(is_refused(ask(Access::Loopback, &server.address()), "only one end has a secret"));
 
-    // A listener that merely echoes the handshake must not pass as knowing the secret.
+    // A listener that merely echoes the handshake must not be accepted as a node that knows the
+    // secret.
     let mirror = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = mirror.local_addr().unwrap().to_string();
     std::thread::spawn(move || mirror.accept().and_then(|(it, _)| io::copy(&mut &it, &mut &it)));

@@ -10,7 +10,7 @@ use raft_core::storage::disk::FileDisk;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A list of all commands.
+/// A state that stores all applied commands in a list.
 #[derive(Serialize, Deserialize)]
 struct List<C>(Vec<C>);
 

@@ -1,6 +1,6 @@
 //! Crashes at every point: the disk stops after each single operation, and any part of the unsynced
 //! changes may survive. Recovery must always return all acknowledged writes, and a second recovery
-//! must return the same as the first. "Pitfall N" refers to the table of known mistakes in
+//! must return the same as the first. "Pitfall N" refers to the table of known Raft bugs in
 //! `docs/raft.md`.
 
 use std::ops::Range;
@@ -21,7 +21,7 @@ use raft_core::write::{SnapshotWrite, Write};
 /// For each disk operation: runs the steps, stops the disk after that operation, and checks all
 /// crash images (the states that a power loss could leave). Returns the names of the segments after
 /// a run without a crash, and the number of images.
-fn crash_everywhere(steps: &[Step]) -> (Vec<String>, usize) {
+fn check_every_crash_point(steps: &[Step]) -> (Vec<String>, usize) {
     let whole = Run::execute(&formed(), steps);
     assert!(whole.error.is_none(), "the steps fail without a crash: {:?}", whole.error);
     let mut images = 0;
@@ -41,7 +41,7 @@ fn crash_everywhere(steps: &[Step]) -> (Vec<String>, usize) {
 #[test]
 pub fn every_crash_point_of_plain_writes() {
     let cut = Write { truncate_from: Some(Index(3)), ..entries(4, 3, 3, 4, 100) };
-    let (_, images) = crash_everywhere(&[
+    let (_, images) = check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 4, 300)]),
         Step::Write(vec![
             Write { hard_state: Some(term(2)), ..write(2) },
@@ -59,7 +59,7 @@ pub fn every_crash_point_of_plain_writes() {
 /// with an empty batch, which proves that the batch before it was synced.
 #[test]
 pub fn every_crash_point_of_a_rewritten_segment() {
-    crash_everywhere(&[
+    check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 3, 600)]),
         Step::Restart,
         Step::Write(vec![entries(2, 1, 4, 4, 600)]),
@@ -70,7 +70,7 @@ pub fn every_crash_point_of_a_rewritten_segment() {
 /// larger than a usual segment.
 #[test]
 pub fn every_crash_point_of_a_segment_roll() {
-    let (segments, _) = crash_everywhere(&[
+    let (segments, _) = check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 2, 300)]),
         Step::NextSegment,
         Step::Write(vec![entries(2, 1, 3, 3, 1200)]),
@@ -83,11 +83,11 @@ pub fn every_crash_point_of_a_segment_roll() {
     assert_eq!(segments.len(), 4, "{segments:?}");
 }
 
-/// pitfall 44: a mark (log record of a snapshot) never refers to a snapshot that a crash can lose.
+/// pitfall 44: a mark (the log record that names a snapshot) never names one that a crash can lose.
 /// pitfall 46: removed segments are never needed by a later start.
 #[test]
 pub fn pitfall_44_pitfall_46_every_crash_point_of_snapshots_and_log_removal() {
-    let (segments, _) = crash_everywhere(&[
+    let (segments, _) = check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 5, 1000)]),
         Step::Snapshot(at(3, 1), 2),
         Step::Write(vec![entries(3, 1, 6, 7, 1500)]),
@@ -117,7 +117,7 @@ pub fn every_crash_point_of_an_installed_snapshot() {
         hard_state: Some(term(4)),
         ..write(3)
     };
-    crash_everywhere(&[
+    check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 3, 100)]),
         Step::Write(vec![Write { snapshots: vec![chunk(0..half)], ..write(2) }]),
         Step::Write(vec![install, entries(4, 4, 51, 52, 100)]),

@@ -13,7 +13,7 @@ use raft_core::storage::snapshot::FileOwner;
 use raft_core::types::Index;
 use raft_core::write::{SnapshotWrite, Write};
 
-const FIRST: &str = "wal/0000000001.log";
+const FIRST_SEGMENT: &str = "wal/0000000001.log";
 
 fn header() -> SegmentHeader {
     let owner = FileOwner { cluster: CLUSTER, node: NODE };
@@ -36,7 +36,8 @@ fn records() -> Vec<Record<Vec<u8>>> {
     vec![entry, Record::bare(RecordKind::Close, 0, 0)]
 }
 
-/// Makes a segment file with one batch.
+/// Builds a segment file with one batch. Returns the segment's checksum calculator, the file, and
+/// the batch header.
 fn file(records: &[Record<Vec<u8>>]) -> (SegmentChecksum, Vec<u8>, BatchHeader) {
     let checksum = SegmentChecksum::new(header().salt);
     let mut batch = Vec::new();
@@ -92,7 +93,7 @@ fn golden_batch() {
 
 /// The batches in the first segment of a node.
 fn batches(disk: &raft_core::storage::simulated_disk::SimulatedDisk) -> Vec<Vec<Record<Vec<u8>>>> {
-    let file = disk.contents(FIRST).expect("the first segment");
+    let file = disk.contents(FIRST_SEGMENT).expect("the first segment");
     let checksum =
         SegmentChecksum::new(SegmentHeader::decode(&file[..PAGE]).expect("a header").salt);
     let (mut offset, mut all) = (PAGE as u64, Vec::new());

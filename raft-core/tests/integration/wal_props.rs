@@ -18,7 +18,7 @@ pub enum Action {
     NewTerm { entries: u64 },
     /// Replaces the last entries by the same number of entries of a higher term.
     Cut { entries: u64 },
-    /// Takes a snapshot this many entries before the end of the log.
+    /// Takes a snapshot that ends `below` entries before the end of the log.
     Snapshot { below: u64 },
     /// Installs a snapshot from the leader that ends `above` entries past the end of the log.
     Install { above: u64 },
@@ -33,7 +33,7 @@ pub enum Action {
     /// The machine loses power between two writes. The seed `survive` chooses which unsynced
     /// changes survive.
     Crash { survive: u64 },
-    /// The machine loses power after this many more disk operations, during an append.
+    /// The machine loses power during an append, after `operations` disk operations.
     CrashDuringAppend { operations: u64, survive: u64 },
 }
 
@@ -91,13 +91,13 @@ impl World {
     }
 
     /// A write of `entries` entries of this term after the index `last`.
-    fn next(&mut self, term: u64, last: u64, entries: u64, length: usize) -> Write {
+    fn next_write(&mut self, term: u64, last: u64, entries: u64, length: usize) -> Write {
         self.id += 1;
         let entries = (last + 1..=last + entries).map(|index| entry(index, term, length));
         Write { entries: entries.collect(), ..write(self.id) }
     }
 
-    fn vote(&self) -> HardState {
+    fn vote_in_next_term(&self) -> HardState {
         HardState { term: self.model.hard_state.term.next(), vote: Some(NodeId(self.id)) }
     }
 
@@ -105,13 +105,13 @@ impl World {
         let (Term(term), last) = (self.model.hard_state.term, self.model.last.index.0);
         match action {
             Action::Append { writes, entries, length } => {
-                let write = |number| self.next(term, last + number * entries, entries, length);
+                let write = |number| self.next_write(term, last + number * entries, entries, length);
                 let writes: Vec<Write> = (0..writes).map(write).collect();
                 self.write(&writes);
             }
             Action::NewTerm { entries } => {
-                let hard_state = Some(self.vote());
-                let next = self.next(term + 1, last, entries, 20);
+                let hard_state = Some(self.vote_in_next_term());
+                let next = self.next_write(term + 1, last, entries, 20);
                 self.write(&[Write { hard_state, ..next }]);
             }
             Action::Cut { entries } => {
@@ -121,8 +121,8 @@ impl World {
                 if self.model.log.first().is_none_or(|oldest| first <= oldest.index().0) {
                     return;
                 }
-                let (hard_state, truncate_from) = (Some(self.vote()), Some(Index(first)));
-                let next = self.next(term + 1, first - 1, entries, 20);
+                let (hard_state, truncate_from) = (Some(self.vote_in_next_term()), Some(Index(first)));
+                let next = self.next_write(term + 1, first - 1, entries, 20);
                 self.write(&[Write { hard_state, truncate_from, ..next }]);
             }
             Action::Snapshot { below } => {
@@ -146,7 +146,7 @@ impl World {
                 let snapshots = vec![chunk, SnapshotWrite::Install(meta)];
                 self.id += 1;
                 let install = Write { snapshots, ..write(self.id) };
-                let next = self.next(term, last + above, 1, 30);
+                let next = self.next_write(term, last + above, 1, 30);
                 self.write(&[install, next]);
             }
             Action::Idle => self.storage().seal_last_batch().expect("the disk works"),
@@ -166,7 +166,7 @@ impl World {
                 self.start();
             }
             Action::CrashDuringAppend { operations, survive } => {
-                let next = self.next(term, last, 2, 1500);
+                let next = self.next_write(term, last, 2, 1500);
                 self.disk.stop_after_ops(Some(operations));
                 let acknowledged = self.storage().write(std::slice::from_ref(&next)).is_ok();
                 self.disk = crash(&self.disk, survive);
@@ -192,6 +192,7 @@ fn crash(disk: &SimulatedDisk, survive: u64) -> SimulatedDisk {
     })
 }
 
+/// Runs the actions. Then checks recovery after a restart, and again after a power failure.
 pub fn check(actions: Vec<Action>) {
     let mut world = World::new();
     for action in actions {

@@ -1,6 +1,6 @@
 //! How recovery handles each case in the table of `docs/disk-format.md`: a torn write at the end of
 //! the log is removed. Anything else that is invalid is reported as damage, and the disk is left
-//! unchanged. "Pitfall N" refers to the table of known mistakes in `docs/raft.md`.
+//! unchanged. "Pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ const FIRST: &str = "wal/0000000001.log";
 const SECOND: &str = "wal/0000000002.log";
 
 /// Runs these steps. Returns the disk, including unsynced writes, and its expected state.
-fn after(steps: &[Step]) -> (SimulatedDisk, Model) {
+fn disk_after(steps: &[Step]) -> (SimulatedDisk, Model) {
     let run = Run::execute(&formed(), steps);
     assert!(run.error.is_none(), "{:?}", run.error);
     (run.disk, run.acknowledged)
@@ -33,22 +33,22 @@ fn after(steps: &[Step]) -> (SimulatedDisk, Model) {
 /// A log whose last batch has three entries of `length` bytes. No later batch proves that this
 /// batch was synced.
 fn one_batch(length: usize) -> (SimulatedDisk, Model) {
-    after(&[Step::Write(vec![entries(1, 1, 2, 4, length)])])
+    disk_after(&[Step::Write(vec![entries(1, 1, 2, 4, length)])])
 }
 
 /// Three batches of one entry each.
 fn three_batches() -> (SimulatedDisk, Model) {
     let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
-    after(&[one(1), one(2), one(3)])
+    disk_after(&[one(1), one(2), one(3)])
 }
 
 /// A log with several segments.
 fn several_segments() -> (SimulatedDisk, Model) {
     let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
-    after(&(1..=14).map(one).chain([Step::Idle]).collect::<Vec<_>>())
+    disk_after(&(1..=14).map(one).chain([Step::Idle]).collect::<Vec<_>>())
 }
 
-/// The batches of a segment file.
+/// The offset and the header of each batch in a segment file.
 fn batches(disk: &SimulatedDisk, path: &str) -> Vec<(u64, BatchHeader)> {
     let file = contents(disk, path);
     let checksum =
@@ -159,7 +159,7 @@ pub fn pitfall_48_zero_sectors_of_a_payload_are_not_missing() {
     let mut zeroes = entries(1, 1, 2, 2, 4000);
     let payload = vec![0; 2000].into_iter().chain(vec![1; 1000]).collect::<Vec<u8>>();
     zeroes.entries[0].payload = Payload::Command(payload.into());
-    let (whole, model) = after(&[Step::Write(vec![zeroes])]);
+    let (whole, model) = disk_after(&[Step::Write(vec![zeroes])]);
     assert_eq!(model.compare(&recovered(&whole.full_image())), Ok(()));
     let (offset, header) = *batches(&whole, FIRST).last().expect("a batch");
     assert!(0 < header.zero_sectors);
@@ -272,7 +272,7 @@ pub fn foreign_segments_are_refused() {
 pub fn a_segment_of_another_log_is_damage() {
     let log = |length: usize| {
         let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, length)]);
-        after(&(1..=7).map(one).chain([Step::Idle]).collect::<Vec<_>>()).0
+        disk_after(&(1..=7).map(one).chain([Step::Idle]).collect::<Vec<_>>()).0
     };
     let (disk, other) = (log(700), log(701));
     assert_eq!(disk.list(WAL_DIR).expect("the folder").len(), 2);
@@ -304,7 +304,7 @@ pub fn a_thousand_flipped_bits_are_found() {
     let names = whole.list(WAL_DIR).expect("the folder is there");
     let paths: Vec<String> = names.iter().map(|name| format!("{WAL_DIR}/{name}")).collect();
     let proven = |path: &String| match batches(&whole, path).last() {
-        // In the last segment, the last batch may be torn. All others are complete.
+        // Leave out the last batch of the last segment: damage there may look like a torn write.
         Some((offset, _)) if Some(path) == paths.last() => *offset,
         _ => contents(&whole, path).len() as u64,
     };
@@ -322,7 +322,7 @@ pub fn a_thousand_flipped_bits_are_found() {
 
 /// A log with two snapshots.
 fn two_snapshots() -> (SimulatedDisk, Model) {
-    after(&[
+    disk_after(&[
         Step::Write(vec![entries(1, 1, 2, 5, 100)]),
         Step::Snapshot(at(3, 1), 2),
         Step::Write(vec![entries(3, 1, 6, 7, 100)]),
@@ -397,7 +397,7 @@ pub fn a_damaged_snapshot_is_damage_if_the_log_before_it_is_gone() {
     let (meta, body) = leader_snapshot(at(50, 4));
     let chunk = SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data: body };
     let install = Write { snapshots: vec![chunk, SnapshotWrite::Install(meta)], ..write(1) };
-    let (whole, _) = after(&[Step::Write(vec![install])]);
+    let (whole, _) = disk_after(&[Step::Write(vec![install])]);
     let path = &snapshot_paths(&whole)[0];
 
     let disk = whole.full_image();
@@ -413,7 +413,7 @@ pub fn a_damaged_snapshot_is_damage_if_the_log_before_it_is_gone() {
 /// to later segments, and the entries after the snapshot are kept.
 #[test]
 pub fn pitfall_46_the_older_snapshot_can_be_used_after_segments_were_removed() {
-    let (disk, model) = after(&[
+    let (disk, model) = disk_after(&[
         Step::Write(vec![entries(1, 1, 2, 5, 100)]),
         Step::Snapshot(at(5, 1), 2),
         Step::Write(vec![entries(3, 1, 6, 7, 10_000)]),
@@ -445,7 +445,8 @@ pub fn a_snapshot_without_a_mark_is_removed() {
     assert_eq!(snapshot_paths(&disk).len(), 2);
 }
 
-/// A start rewrites the last segment only if no empty batch proves that the last write was synced.
+/// If the log ends with an empty batch, the last write is known to be synced, so a start need not
+/// rewrite the last segment. A rewrite can be recognized by its new salt.
 #[test]
 pub fn a_log_that_ends_with_an_empty_batch_is_not_rewritten() {
     let salt = |disk: &SimulatedDisk| {
@@ -453,12 +454,12 @@ pub fn a_log_that_ends_with_an_empty_batch_is_not_rewritten() {
         SegmentHeader::decode(&file[..PAGE]).expect("a valid header").salt
     };
     let steps = [Step::Write(vec![entries(1, 1, 2, 3, 100)]), Step::Idle];
-    let (idle, model) = after(&steps);
+    let (idle, model) = disk_after(&steps);
     let before = salt(&idle);
     assert_eq!(model.compare(&recovered(&idle)), Ok(()));
     assert_eq!(salt(&idle), before);
 
-    let (busy, model) = after(&steps[..1]);
+    let (busy, model) = disk_after(&steps[..1]);
     let before = salt(&busy);
     assert_eq!(model.compare(&recovered(&busy)), Ok(()));
     assert_ne!(salt(&busy), before);

@@ -124,7 +124,8 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn assign_keys(_plan: &Plan, _cluster: Cluster) -> Option<Self::Request> {
         None
     }
-    /// The number of a key that the cluster with this state serves; `None` if it serves no key.
+    /// Any key that the cluster with this state serves, given by its number in the plan; `None` if
+    /// the cluster serves no key.
     fn served_key(_state: &Self::State) -> Option<u16> {
         Some(0)
     }
@@ -191,9 +192,9 @@ pub struct NodeView {
 /// `kv_service::call` has types with the same meaning for its own requests. The types here are
 /// generic, because any state machine can be simulated.
 pub trait Call<A: App> {
-    /// A call for this request. `hops` counts how often other nodes have forwarded it. If
-    /// `follows_redirects` is set and another cluster owns the key, the client gets that cluster's
-    /// address.
+    /// Creates the call that handles this request. `hops` counts how often other nodes have
+    /// forwarded the request. If `follows_redirects` is set and another cluster owns the key, the
+    /// client gets that cluster's address.
     fn new(request: A::Request, deadline: Time, hops: u8, follows_redirects: bool) -> Self;
     /// The request.
     fn request(&self) -> &A::Request;
@@ -229,7 +230,7 @@ pub enum CallInput<A: App> {
     NothingSent,
     /// The connection broke after the request had been forwarded.
     ConnectionBroken,
-    /// The end of [`CallStep::WaitForLeader`].
+    /// The wait of [`CallStep::WaitForLeader`] is over.
     Waited,
     /// The deadline passed while a step was under way.
     DeadlinePassed,

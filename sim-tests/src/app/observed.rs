@@ -1,6 +1,6 @@
 //! Records what the state machine of a node does. The simulator's observers (which check
-//! invariants) need this record, because a replica gives replies only to the caller that proposed
-//! the command.
+//! invariants) need this record, because a replica passes the reply to a command only to the caller
+//! that proposed it.
 
 use std::cell::RefCell;
 
@@ -33,7 +33,7 @@ pub enum StateEvent {
         command: Bytes,
         /// Digest of this reply and all before it, since the last restore.
         replies_digest: u64,
-        /// Digest of the whole state; only at every [`DIGEST_EVERY`]th index.
+        /// Digest of the whole state; `None` unless the index is a multiple of [`DIGEST_EVERY`].
         state_digest: Option<u64>,
     },
     /// The state machine was restored from a snapshot.

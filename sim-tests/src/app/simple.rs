@@ -75,9 +75,9 @@ impl<S: SimpleApp> App for S {
     }
 }
 
-/// The request handling of a [`SimpleApp`]. A command is proposed on the leader, and forwarded
-/// there at most once. A read waits until the state of its node is fresh enough. Nothing is
-/// retried.
+/// The request handling of a [`SimpleApp`]. The leader proposes a command itself. Any other node
+/// forwards it to the leader, unless it was forwarded before. A read waits until the state of its
+/// node is fresh enough. Nothing is retried.
 pub struct SimpleCall<S> {
     /// The command; `None` for a read.
     request: Option<Bytes>,

@@ -22,7 +22,7 @@ pub trait Task<A: App> {
 pub enum TaskStep<A: App> {
     /// Propose this command on this node, and wait until it is applied. Only for a leader.
     Propose(Bytes),
-    /// Send a request to any node of this cluster. If the task is a leader's, the network may
+    /// Send a request to any node of the given cluster. If a leader runs the task, the network may
     /// deliver the request a second time, even much later.
     Ask(Cluster, A::Request),
     /// Wait for this long.

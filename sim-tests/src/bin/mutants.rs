@@ -1,9 +1,9 @@
 //! `cargo mutants-run`: counts the seeds that the simulation needs to find planted bugs.
 //!
-//! Each patch in `sim-tests/mutants` plants one bug. The patch is applied to a copy of the
-//! workspace, the copy is built, and the simulation runs with one seed after another until a run
-//! fails. Then the patch is reverted. The workspace itself is not changed. All mutants share one
-//! target folder.
+//! Each patch in `sim-tests/mutants` plants one bug, and the patched program is called a *mutant*.
+//! The patch is applied to a copy of the workspace, the copy is built, and the simulation runs with
+//! one seed after another until a run fails. Then the patch is reverted. The workspace itself is
+//! not changed. All mutants share one target folder.
 #![expect(clippy::disallowed_methods, reason = "builds and runs are limited in real time")]
 
 use std::fs;

@@ -1,8 +1,8 @@
 //! Checks that a cluster serves again after the faults, and continues to serve.
 //!
-//! After the faults, the links within a quorum are good, but one node outside the quorum may still
-//! campaign. Four conditions then have to become true in this order, each within its time limit
-//! ([`Bounds`]):
+//! When the faults end, the nodes of one quorum can reach each other again. One node outside that
+//! quorum may still campaign. Four conditions then have to become true in this order, each within
+//! its time limit ([`Bounds`]):
 //!
 //! 1. The quorum follows one leader.
 //! 2. A write that began after the faults succeeds, and then a read.
@@ -36,13 +36,13 @@ pub struct Bounds {
 pub struct Liveness {
     faults_ended: Time,
     bounds: Bounds,
-    has_led: bool,
+    had_leader: bool,
     has_written: bool,
     has_read: bool,
     settled: Option<Settled>,
 }
 
-/// The moment at which conditions 1 to 3 were true.
+/// When conditions 1 to 3 first held together, and how many elections there had been by then.
 #[derive(Clone, Copy, Debug)]
 struct Settled {
     since: Time,
@@ -70,7 +70,7 @@ pub enum Progress {
     NotLive(NotLive),
 }
 
-/// Which condition did not become true in time, or did not stay true.
+/// Which condition did not become true in time (with its time limit), or did not stay true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotLive {
     NoLeader(Duration),
@@ -88,7 +88,7 @@ impl Liveness {
         Liveness {
             faults_ended,
             bounds,
-            has_led: false,
+            had_leader: false,
             has_written: false,
             has_read: false,
             settled: None,
@@ -113,12 +113,12 @@ impl Liveness {
     /// Checks the conditions. `status` is the current state of the cluster.
     pub fn check(&mut self, now: Time, status: ClusterStatus) -> Progress {
         let Bounds { leads, serves, settles, stable } = self.bounds;
-        self.has_led |= status.has_leader;
+        self.had_leader |= status.has_leader;
         if let Some(Settled { since, elections }) = self.settled {
-            let more = status.elections - elections;
+            let new_elections = status.elections - elections;
             // A transfer of leadership that had already begun may cause one election.
-            return if 1 < more {
-                Progress::NotLive(NotLive::ReElected(more, now.since(since)))
+            return if 1 < new_elections {
+                Progress::NotLive(NotLive::ReElected(new_elections, now.since(since)))
             } else if since + stable <= now {
                 Progress::Live
             } else {
@@ -130,7 +130,7 @@ impl Liveness {
         }
         let passed = now.since(self.faults_ended);
         let conditions = [
-            (!self.has_led, leads, NotLive::NoLeader as fn(Duration) -> NotLive),
+            (!self.had_leader, leads, NotLive::NoLeader as fn(Duration) -> NotLive),
             (!self.has_written, serves, NotLive::NoWrite),
             (!self.has_read, serves, NotLive::NoRead),
             (!status.idle, settles, NotLive::PendingRequests),

@@ -40,8 +40,8 @@ impl App for Kv {
         SharedStore::new()
     }
 
-    /// `op.size` also decides between the variants of a request. Unlike `id`, the size is the same
-    /// for all pages of a list.
+    /// `op.size` is the size of the value, and also selects the variant of a request. `id` is not
+    /// used for that, because all pages of a list need the same variant but have different ids.
     fn request(op: &ClientOp, id: OpId, last: Option<&KvResult>) -> Request {
         let key = key_name(op.key);
         let value = || {
@@ -99,7 +99,8 @@ impl App for Kv {
             }
             OpKind::Lease => lease_request(op, value()),
         };
-        // Divide by 8, because the lowest bits of the size already choose the kind of request.
+        // A quarter of the sizes get a retry key. Divide by 8 first, because the lowest bits of the
+        // size already select the variant of the request.
         let is_repeatable = (op.size / 8).is_multiple_of(4);
         request.with_retry_key(is_repeatable.then(|| Bytes::from(id.to_string())))
     }
@@ -143,7 +144,8 @@ impl App for Kv {
     fn due(state: &SharedStore, plan: &Plan, now: Time, term: Term, applied: Index) -> Vec<Bytes> {
         // Room for about 10 to 600 changes.
         let history_bytes_max = 2_000 << (plan.seed % 7);
-        // Long enough for the last steps of a move on the slowest links after the faults.
+        // How long slots may stay frozen. After the faults, this is enough to finish a move even on
+        // the slowest links.
         let frozen_max = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
         let answers_kept_for = answers_kept_for(plan);
         let upkeep = Upkeep { history_bytes_max, answers_kept_for, frozen_max };
@@ -223,8 +225,8 @@ pub(super) fn answers_kept_for(plan: &Plan) -> Duration {
     Duration::from_secs(75) + plan.disk.sync_max * 30
 }
 
-/// A transaction over this key and its neighbour. `seen` is the last revision of the key that the
-/// client has seen.
+/// A transaction over `key` and its neighbour (k0 and k1 are neighbours, k2 and k3, and so on).
+/// `seen` is the last revision of the key that the client has seen.
 fn transaction(
     op: &ClientOp,
     key: Bytes,
@@ -275,8 +277,9 @@ fn transaction(
 }
 
 /// A request for one of a few leases, or a write of a key that expires. No other requests use these
-/// keys, because the checker in `black_box.rs` does not know that keys can expire. The hash tag
-/// `{t}` puts all these keys in the same slot. Keys from 64 on have the tag `{u}` instead.
+/// keys, because the checker in `black_box.rs` does not know that keys can expire. The keys have
+/// the hash tag `{t}`, which puts them in the same slot. If `op.key` is 64 or more, the tag is
+/// `{u}` instead.
 fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     let tag = if op.key < 64 { "{t}" } else { "{u}" };
     let key = Bytes::from(format!("{tag}{}", op.key % 8));
@@ -312,13 +315,13 @@ fn key_name(number: u16) -> Bytes {
     Bytes::from(format!("k{number}"))
 }
 
-/// The revision at which the key was last modified, as far as this answer says.
+/// The revision at which the key was last modified according to this answer, if it says.
 fn last_revision(last: &KvResult) -> Option<u64> {
     match last.as_ref().ok()? {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
         Answer::Put { revision, .. } => Some(*revision),
         Answer::ConditionFailed { current, .. } => *current,
-        // In this workload, a transaction either writes its key, or only reads and reads its key
+        // In this workload, a transaction either writes its key, or is read-only and reads its key
         // first.
         Answer::Transaction(result) => {
             let is_put = |it: &OperationResult| matches!(it, OperationResult::Put { .. });

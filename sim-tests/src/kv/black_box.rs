@@ -1,11 +1,12 @@
 //! The black-box linearizability checker ("checker B"): searches for an order of the operations
 //! that explains all answers. It sees only requests and answers, not the log.
 //!
-//! Operations on different keys do not depend on each other, so each group of connected keys is
-//! searched separately (linearizability is compositional: Herlihy & Wing 1990). The search covers
-//! answered linearizable reads of a key, answered writes, and writes with an unknown outcome.
-//! Failed reads and refused writes do not matter. The rest is left to checker A (`white_box.rs`),
-//! which replays the log: leases, lists, transactions with lists, and reads that may be stale.
+//! Operations on different keys do not depend on each other, so the keys are split into groups that
+//! no operation spans. Each group is searched separately (linearizability is compositional: Herlihy
+//! & Wing 1990). The search covers answered linearizable reads of a key, answered writes, and
+//! writes with an unknown outcome. Failed reads and refused writes do not matter. The rest is left
+//! to checker A (`white_box.rs`), which replays the log: leases, lists, transactions with lists,
+//! and reads that may be stale.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ pub const STEPS_MAX: u64 = 1_000_000;
 
 const NAME: &str = "B (black box)";
 
-/// The size of all searches together.
+/// The total numbers of operations and steps in all searches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SearchStats {
     pub operations: u64,
@@ -77,13 +78,13 @@ pub fn search_inputs(history: &History) -> Result<Vec<SearchInput>, Inconsistenc
 struct Group<'a> {
     /// The index by which the model refers to each key.
     keys: BTreeMap<Bytes, usize>,
-    operations: Vec<Member<'a>>,
+    operations: Vec<GroupMember<'a>>,
     /// See [`StoreModel::keys_move`].
     keys_move: bool,
 }
 
 /// An operation that takes part in the search.
-struct Member<'a> {
+struct GroupMember<'a> {
     operation: &'a Operation,
     action: Action,
 }
@@ -120,12 +121,12 @@ fn groups(history: &History) -> Vec<Group<'_>> {
     let mut members = Vec::new();
     for operation in history.operations().iter().filter(takes_part) {
         let Some(action) = Action::of(&operation.request, &all_keys) else { continue };
-        members.push(Member { operation, action });
+        members.push(GroupMember { operation, action });
     }
     let keys: Vec<Vec<Bytes>> = members.iter().map(|member| member.action.keys()).collect();
 
     let mut groups: Vec<Group<'_>> = Vec::new();
-    let numbers = connect(&keys);
+    let numbers = group_numbers(&keys);
     for ((member, keys), group) in members.into_iter().zip(keys).zip(numbers) {
         if group == groups.len() {
             let keys_move = history.has_several_clusters();
@@ -234,8 +235,8 @@ impl Action {
 /// Gives each set of keys the number of its group. Sets that share a key are in one group, and so
 /// are sets that are connected only through other sets. Groups are numbered in the order of their
 /// first sets.
-fn connect<K: Ord>(sets: &[Vec<K>]) -> Vec<usize> {
-    /// The representative of the group of this set (union-find).
+fn group_numbers<K: Ord>(sets: &[Vec<K>]) -> Vec<usize> {
+    /// The root of the union-find tree that contains the set with index `at`.
     fn root(parents: &mut [usize], mut at: usize) -> usize {
         while parents[at] != at {
             parents[at] = parents[parents[at]];
@@ -271,11 +272,11 @@ impl Group<'_> {
     /// are tried in that order.
     fn search_input(&self, positions: &BTreeMap<OpId, u64>) -> Result<SearchInput, Inconsistency> {
         let read_values = ReadValues::of(self);
-        let call = |member: &Member<'_>| {
+        let call = |member: &GroupMember<'_>| {
             let (operation, op) = (member.operation, self.model_op(member, &read_values)?);
             let begin = operation.begin.order;
             let (end, hint) = match operation.answered() {
-                // Revisions never go back, so the order of revisions is tried first.
+                // Revisions never go back, so try the operations in the order of their revisions.
                 Some((answer, _)) => {
                     (operation.end.map(|end| end.order), revision_of(answer).unwrap_or(0))
                 }
@@ -294,8 +295,12 @@ impl Group<'_> {
         Ok(SearchInput { model, calls })
     }
 
-    fn model_op(&self, member: &Member<'_>, read_values: &ReadValues) -> Result<Op, Inconsistency> {
-        let Member { operation, action } = member;
+    fn model_op(
+        &self,
+        member: &GroupMember<'_>,
+        read_values: &ReadValues,
+    ) -> Result<Op, Inconsistency> {
+        let GroupMember { operation, action } = member;
         let answer = operation.answered().map(|(answer, _)| answer);
         let (compares, then, otherwise) = match action {
             Action::Get(key) => {
@@ -397,14 +402,16 @@ fn results(
 /// The values that the reads of one group returned.
 #[derive(Default)]
 struct ReadValues {
+    /// Indexed by key and value.
     seen: BTreeMap<(Bytes, Bytes), ReadValue>,
-    /// By key and value: how many writes wrote it.
+    /// For each pair of key and value: how many writes put that value under that key.
     writers: BTreeMap<(Bytes, Bytes), u32>,
 }
 
 /// A value that a read returned.
 #[derive(Clone, Copy)]
 struct ReadValue {
+    /// The number that stands for this value in the model.
     number: Value,
     /// The revision that was returned with the value.
     revision: u64,
@@ -415,7 +422,7 @@ struct ReadValue {
 impl ReadValues {
     fn of(group: &Group<'_>) -> ReadValues {
         let mut read_values = ReadValues::default();
-        for Member { operation, action } in &group.operations {
+        for GroupMember { operation, action } in &group.operations {
             let answered = operation.answered().map(|(answer, _)| answer);
             match (action, answered, operation.end) {
                 (Action::Get(key), Some(Answer::Got { record: Some(record), .. }), Some(end)) => {
@@ -471,7 +478,7 @@ impl ReadValues {
 
     /// For an unanswered write: a read that proves that the write took effect, if there is one.
     /// Such a read returned a value that only this write wrote, and ended after the write began.
-    fn proof_of(&self, member: &Member<'_>) -> Option<ReadValue> {
+    fn proof_of(&self, member: &GroupMember<'_>) -> Option<ReadValue> {
         let Action::Write { then, otherwise, .. } = &member.action else { return None };
         if otherwise.iter().any(|change| matches!(change, Change::Put { .. })) {
             return None;
@@ -480,8 +487,8 @@ impl ReadValues {
             let Change::Put { key, value } = change else { return None };
             let written = (key.clone(), value.clone());
             let seen = self.seen.get(&written)?;
-            let is_alone = self.writers.get(&written) == Some(&1);
-            (is_alone && member.operation.begin.order < seen.end).then_some(*seen)
+            let is_only_writer = self.writers.get(&written) == Some(&1);
+            (is_only_writer && member.operation.begin.order < seen.end).then_some(*seen)
         };
         then.iter().filter_map(proof).min_by_key(|seen| seen.end)
     }
@@ -520,12 +527,12 @@ fn wrong_kind_of_answer(operation: &Operation) -> Inconsistency {
 
 #[cfg(test)]
 mod tests {
-    use super::connect;
+    use super::group_numbers;
 
     #[test]
     fn keys_are_one_group_when_a_chain_of_operations_connects_them() {
         let sets = [vec![1], vec![2], vec![3, 4], vec![2, 3], vec![5], vec![4], vec![1]];
-        assert_eq!(connect(&sets), [0, 1, 1, 1, 2, 1, 0]);
-        assert!(connect::<u8>(&[]).is_empty());
+        assert_eq!(group_numbers(&sets), [0, 1, 1, 1, 2, 1, 0]);
+        assert!(group_numbers::<u8>(&[]).is_empty());
     }
 }

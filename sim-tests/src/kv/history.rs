@@ -40,11 +40,12 @@ pub struct Operation {
     /// When the client learned the result; `None` while the request is open.
     pub end: Option<Timestamp>,
     pub ending: Ending,
-    /// The highest log index and revision that any client had been answered from when this
-    /// operation began. A linearizable operation must not be answered from an older state.
+    /// The highest log index and revision in all answers given before this operation began. A
+    /// linearizable operation must not be answered from an older state.
     pub answered_before: HighestAnswered,
     /// For a write with a retry key in a run with several clusters: the cluster that carried it
-    /// out. The answer has a revision of that cluster, even if a retry got it from another one.
+    /// out. The revision in the answer belongs to that cluster, even if another cluster answered a
+    /// retry.
     pub carried_out_in: Option<Cluster>,
 }
 
@@ -71,12 +72,13 @@ pub enum Ending {
     },
     /// The operation failed. For a write, `outcome` says whether the write may still take effect.
     Failed {
-        /// The outcome in the answer; [`Outcome::Unknown`] without an answer, `None` for a read.
+        /// The outcome that the error reported. [`Outcome::Unknown`] if no answer arrived, and
+        /// `None` for a read.
         outcome: Option<Outcome>,
     },
 }
 
-/// The newest state of each cluster in any answer so far.
+/// For each cluster, the newest state from which a client has been answered so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HighestAnswered {
     /// For each cluster: the highest index and the highest revision in the answers to writes and
@@ -223,7 +225,7 @@ impl Operation {
         self.request.is_write() && is_unknown
     }
 
-    /// Whether the operation has to be linearizable. Only reads that allow stale data do not.
+    /// Whether the operation has to be linearizable: true except for reads that allow stale data.
     pub fn is_linearizable(&self) -> bool {
         match &self.request {
             Request::Get { level, .. } | Request::List { level, .. } => {

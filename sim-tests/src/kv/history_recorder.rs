@@ -21,7 +21,7 @@ use crate::run::Checked;
 pub struct HistoryRecorder {
     history: History,
     watches: Watches,
-    /// Only in a plan with several clusters, and only after the first command was applied.
+    /// Created when the first command is applied. Stays `None` if the plan has only one cluster.
     moves: Option<MoveChecker>,
 }
 

@@ -6,16 +6,16 @@
 //! backtracks. It remembers every pair of (set of operations, state) that it has reached, because a
 //! second visit would have the same result (Lowe 2017).
 //!
-//! A call without an end has an unknown outcome: it may take effect at any time after it began, or
-//! never. Such calls can make a search very long, so the search takes these shortcuts:
+//! A call is *ended* if it has an end time, and *open* otherwise. The outcome of an open call is
+//! unknown: it may take effect at any time after it began, or never. Open calls can make a search
+//! very long, so the search takes these shortcuts:
 //!
-//! - A call without an end is never tried if it changes nothing.
-//! - Of several equal calls without an end, only the first is tried: they are interchangeable.
-//! - An order is abandoned if an earlier order reached the same state with the same ended calls,
-//!   and used only a subset of this order's calls without an end. The earlier order had at least as
-//!   many ways to continue.
-//! - An order is abandoned as soon as a pending call can no longer get its recorded answer
-//!   ([`Model::is_too_late`]).
+//! - An open call is never tried if it changes nothing.
+//! - Of several equal open calls, only the first is tried: they are interchangeable.
+//! - An order is abandoned if an earlier order reached the same state with the same ended calls and
+//!   a subset of the open calls. The earlier order had at least as many ways to continue.
+//! - An order is abandoned as soon as an ended call that it does not contain yet can no longer get
+//!   its recorded answer ([`Model::is_too_late`]).
 //! - If an ended read can come next and leaves the model's state unchanged, no other call is tried
 //!   at that position: in any valid order, the read can be moved there.
 //! - Calls are tried in the order of [`Call::hint`].
@@ -46,8 +46,8 @@ pub trait Model {
     /// states.
     fn only_reads(&self, op: &Self::Op) -> bool;
 
-    /// Whether the operation cannot have had its answer in this state or any later one. This lets
-    /// the search give up early. It is always correct to return false.
+    /// Whether the operation's recorded answer is impossible in this state and in all later ones.
+    /// This lets the search give up early. It is always correct to return false.
     fn is_too_late(&self, _state: &Self::State, _op: &Self::Op) -> bool {
         false
     }
@@ -73,7 +73,7 @@ pub struct SearchResult {
     pub verdict: Verdict,
     /// The valid order, or the longest partial one.
     pub order: Vec<usize>,
-    /// The ended calls that could follow the partial `order`, judging only by their times.
+    /// The ended calls whose begin and end times would allow them to follow the partial `order`.
     pub stuck: Vec<usize>,
     /// How many steps of the model the search took.
     pub steps: u64,
@@ -97,7 +97,7 @@ struct Search<'a, M: Model> {
     calls: &'a [Call<M::Op>],
     /// The ended calls that are not in the order.
     waiting: Waiting,
-    /// The calls without an end, from [`groups_of_equals`].
+    /// The open calls, from [`groups_of_equals`].
     groups: Vec<Vec<usize>>,
     /// For each group: the hints of its calls, sorted. The calls of a group are interchangeable, so
     /// a hint need not stay with its call.
@@ -113,7 +113,7 @@ struct Search<'a, M: Model> {
     steps: u64,
     /// The longest order that could not be continued.
     longest: Vec<usize>,
-    /// The ended calls that could follow `longest`, judging only by their times.
+    /// The ended calls whose begin and end times would allow them to follow `longest`.
     stuck: Vec<usize>,
 }
 
@@ -133,7 +133,7 @@ struct Position<S> {
 #[derive(Clone, Copy)]
 struct Candidate {
     call: usize,
-    /// The group of the call if it has no end.
+    /// For an open call: its index in `Search::groups`.
     group: Option<usize>,
 }
 
@@ -219,8 +219,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.positions.push(Position { state, candidates, trying: None, next: Vec::new() });
     }
 
-    /// Fills the last position with a call that leads to a pair that is not in `visited`. Returns
-    /// the state after that call, or `None` if no such call is left.
+    /// Fills the last position with a call that leads to a (set of calls, state) pair not yet
+    /// visited. Returns the state after that call, or `None` if no such call is left.
     fn fill_position(&mut self) -> Option<M::State> {
         let position = self.positions.last_mut().expect("there is a position to fill");
         loop {
@@ -233,9 +233,9 @@ impl<'a, M: Model> Search<'a, M> {
                     None => self.set_hash ^ hash_of(candidate.call),
                 };
                 let visits = self.visited.entry((set, next.clone())).or_default();
-                let has_used_no_more =
+                let is_subset =
                     |used: &Vec<u32>| used.iter().zip(&self.used).all(|(a, b)| a <= b);
-                if visits.iter().any(has_used_no_more) {
+                if visits.iter().any(is_subset) {
                     if let Some(group) = candidate.group {
                         self.used[group] -= 1;
                     }
@@ -345,12 +345,12 @@ impl Waiting {
         self.events[SENTINEL].after == SENTINEL
     }
 
-    /// The calls that began before the first end: each of them may come next.
+    /// The waiting calls that began before any waiting call ended. Each of them may come next.
     fn possible(&self) -> impl Iterator<Item = usize> {
         self.in_order().take_while(|event| !event.is_end).map(|event| event.call)
     }
 
-    /// The time of the first end.
+    /// The earliest end time of a waiting call.
     fn first_end(&self) -> Option<u64> {
         self.in_order().find(|event| event.is_end).map(|event| event.time)
     }
@@ -379,7 +379,7 @@ impl Waiting {
     }
 }
 
-/// The calls without an end, grouped by equality. Each group is sorted by start time.
+/// The open calls, grouped by equality. Each group is sorted by start time.
 fn groups_of_equals<Op: PartialEq>(calls: &[Call<Op>]) -> Vec<Vec<usize>> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
     for (at, call) in calls.iter().enumerate().filter(|(_, call)| call.end.is_none()) {

@@ -15,8 +15,8 @@
 //! return every change once and in order (rule I24). If there are several clusters, `tasks` moves
 //! slots between them, and [`moves`] checks each step of these moves during the run (rule I18).
 //!
-//! A and B share no code except the history, so that a mistake in one of them is noticed. B tries
-//! the order that A found first. That makes its search short, but B accepts only an order that
+//! A and B share no code except the history, so that a mistake in one of them is noticed. B starts
+//! with the order that A found. That makes its search short, but B accepts only an order that
 //! explains every answer. B checks neither lists nor stale reads. The checkers use the store's code
 //! to decode commands, but not to execute them. They read no clock.
 #![expect(missing_docs, reason = "apart from `Kv`, this is public only for the tests of the crate")]

@@ -3,17 +3,18 @@
 //!
 //! Each key is absent, or has a value, a version, and the revisions at which it was created and
 //! last modified. A revision counts the changes of the *whole* store, but the model has only a few
-//! of its keys, so it often knows only bounds of a revision (`RevisionRange`):
+//! of its keys, so it often knows only bounds of a revision (`RevisionRange`). The bounds follow
+//! from these rules:
 //!
 //! - The store's revision never goes back.
 //! - A change gives the store a higher revision than all earlier answers.
-//! - The revision of a write without an answer is unknown until a read returns it.
+//! - The revision of an unanswered write is unknown until a read returns it.
 //!
 //! Revisions are compared because values alone do not show every stale read: the same value may
 //! have been written again later.
 //!
-//! If keys move between clusters, two keys may be in stores whose revisions are unrelated. Then the
-//! rules hold for the answers about each key, whichever cluster gives them. The keys of one
+//! If keys move between clusters, two keys may be in stores whose revisions are unrelated. The
+//! rules above then apply to each key separately, whichever cluster answers. The keys of one
 //! operation are always in the same store.
 
 use super::linearizability::Model;
@@ -34,7 +35,7 @@ pub struct State {
     revision_min: u64,
     /// For each key, a lower bound for the revision of the store that holds it. Used only if keys
     /// move (otherwise empty); `revision_min` is then 0 between operations.
-    revisions_min: Vec<u64>,
+    revision_min_by_key: Vec<u64>,
 }
 
 /// The state of one key.
@@ -167,8 +168,8 @@ impl Model for StoreModel {
     type Op = Op;
 
     fn initial(&self) -> State {
-        let revisions_min = vec![0; if self.keys_move { self.key_count } else { 0 }];
-        State { cells: vec![Cell::Absent; self.key_count], revision_min: 0, revisions_min }
+        let revision_min_by_key = vec![0; if self.keys_move { self.key_count } else { 0 }];
+        State { cells: vec![Cell::Absent; self.key_count], revision_min: 0, revision_min_by_key }
     }
 
     fn step(&self, state: &State, op: &Op, next: &mut Vec<State>) {
@@ -182,7 +183,7 @@ impl Model for StoreModel {
             let revision_min = std::mem::take(&mut after.revision_min);
             for key in 0..self.key_count {
                 match keys.contains(&key) {
-                    true => after.revisions_min[key] = revision_min,
+                    true => after.revision_min_by_key[key] = revision_min,
                     // The answer says nothing about the revisions of the other keys.
                     false => after.cells[key] = state.cells[key],
                 }
@@ -273,7 +274,7 @@ fn are_reads(steps: &[Step]) -> bool {
     steps.iter().all(|step| matches!(step, Step::Get(_)))
 }
 
-/// The possible states if all conditions hold in this state.
+/// Narrows `state` to the states in which all conditions hold.
 fn all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
     let mut states = vec![state.clone()];
     for compare in compares {
@@ -282,9 +283,9 @@ fn all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
     states
 }
 
-/// The possible states if a condition does not hold in this state. `current` is the revision that
-/// the answer gives for the key of the first failed condition: `Some(None)` if the key does not
-/// exist, and `None` if no answer says.
+/// Narrows `state` to the states in which at least one condition fails. `current` is the revision
+/// that the answer gives for the key of the first failed condition: `Some(None)` if the key does
+/// not exist, and `None` if no answer says.
 fn one_fails(state: &State, compares: &[Compare], current: Option<Option<u64>>) -> Vec<State> {
     let mut states = Vec::new();
     for (at, compare) in compares.iter().enumerate() {
@@ -303,7 +304,7 @@ fn one_fails(state: &State, compares: &[Compare], current: Option<Option<u64>>) 
     states
 }
 
-/// The possible states if the condition holds, or does not hold, in this state.
+/// Narrows `state` to the states in which the result of `compare` is `holds`.
 fn assume(state: &State, compare: &Compare, holds: bool) -> Vec<State> {
     let cell = state.cells[compare.key];
     let (revisions, revision_is_listed) = match &compare.test {
@@ -383,10 +384,10 @@ impl OperationResult {
 impl State {
     /// The lowest possible revision of the store that carries out this operation.
     fn revision_min_for(&self, op: &Op) -> u64 {
-        if self.revisions_min.is_empty() {
+        if self.revision_min_by_key.is_empty() {
             return self.revision_min;
         }
-        op.keys().into_iter().map(|key| self.revisions_min[key]).max().unwrap_or(0)
+        op.keys().into_iter().map(|key| self.revision_min_by_key[key]).max().unwrap_or(0)
     }
 
     /// Narrows the bounds after an answer with this revision of the store. Returns false

@@ -1,5 +1,5 @@
-//! The shard map of a plan with several clusters, and what the state of a store says about moves of
-//! slots. A cluster's name in the map is its name in the plan.
+//! The shard map of a plan with several clusters, and functions that read the progress of slot
+//! moves from a store. A cluster's name in the map is its name in the plan.
 
 use bytes::Bytes;
 use carp::moves::{ExportState, Import};
@@ -92,8 +92,8 @@ pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> 
     }))
 }
 
-/// Checks that all clusters have the same map, that each serves exactly the slots for which it is
-/// the target, and that nothing is left of any move. The error says what is left.
+/// Checks that all clusters have the same map, that each serves exactly the slots that the map
+/// assigns to it, and that nothing is left of any move. The error says what is left.
 pub(super) fn check_moves_ended(stores: &[Store]) -> Result<(), String> {
     let ownerships: Option<Vec<_>> = stores.iter().map(Store::ownership).collect();
     let ownerships = ownerships.ok_or("a cluster has no shard map")?;

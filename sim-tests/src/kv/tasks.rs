@@ -26,7 +26,7 @@ const GOSSIP_PAUSE: Duration = Duration::from_millis(300);
 const ATTEMPTS_MAX: u8 = 30;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(300);
 
-/// The tasks of a leader with this store.
+/// The tasks that a leader runs. `store` is the leader's store.
 pub(super) fn of_leader(store: &SharedStore, plan: &Plan) -> Vec<Box<dyn Task<Kv>>> {
     let MoveSettings { slots_per_move, piece_bytes, .. } = plan.moves;
     let importer = Importer::new(Sizes { slots_per_move: slots_per_move.into(), piece_bytes });
@@ -109,7 +109,7 @@ impl Task<Kv> for Gossip {
 }
 
 /// Fetches the map of the coordinator, changes it, and sends it back. The new map has the next
-/// epoch, so the coordinator refuses it if another map has come in between.
+/// epoch, so the coordinator refuses it if its map has changed in the meantime.
 struct Operator {
     intent: Intent,
     clusters: u8,
@@ -158,7 +158,7 @@ impl Task<Kv> for Operator {
                 map.filter(|_| self.coordinator == asked).map_or(again, |map| self.change(map))
             }
             // The map alone does not show that a cluster is empty: it may have received slots that
-            // are not published yet. So check its report too. Once the cluster has the map of
+            // the map does not show yet. So check its report too. Once the cluster has the map of
             // `epoch`, it begins no more imports.
             Stage::Removing(map, epoch) => {
                 let is_empty = |it: &Report| {

@@ -38,6 +38,7 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
     Ok(())
 }
 
+/// Whether reads may return the values of this write: it succeeded, or its outcome is unknown.
 fn may_be_read(write: &Operation) -> bool {
     let is_done = match write.answered() {
         Some((Answer::Put { .. }, _)) => true,

@@ -41,12 +41,12 @@ struct OpenWatch {
     parts: Vec<Part>,
 }
 
-/// Events without a gap.
+/// A run of consecutive events that a watch has returned.
 struct Part {
     from: EventId,
     events: Vec<Event>,
     /// Where the previous part ended: the position that a node reported as compacted.
-    last_end: EventId,
+    previous_end: EventId,
 }
 
 impl Watches {
@@ -66,7 +66,7 @@ impl Watches {
                     machine,
                     reads: 0,
                     has_moved: false,
-                    parts: vec![Part { from: begin, events: Vec::new(), last_end: begin }],
+                    parts: vec![Part { from: begin, events: Vec::new(), previous_end: begin }],
                 })
                 .collect();
         }
@@ -94,9 +94,9 @@ impl Watches {
             let clusters =
                 if routing_key(watch.range()).is_some() { changes } else { &changes[..1] };
             let mut expected: Vec<&Event> = clusters.iter().flatten().collect();
-            // The revisions of a slot rise when it moves.
+            // A slot's revisions keep rising when it moves, so sorting by id gives the true order.
             expected.sort_by_key(|event| event.id);
-            let ends = parts.iter().skip(1).map(|next| next.last_end).chain([watch.next()]);
+            let ends = parts.iter().skip(1).map(|next| next.previous_end).chain([watch.next()]);
             for (Part { from, events, .. }, end) in parts.iter().zip(ends) {
                 let is_included = |event: &&Event| {
                     *from <= event.id && event.id < end && watch.range().contains(&event.key)
@@ -142,10 +142,10 @@ impl OpenWatch {
                     return;
                 }
                 Err(Interruption::Compacted(Compacted { oldest })) => {
-                    let (from, last_end) =
+                    let (from, previous_end) =
                         (EventId { revision: oldest, number: 0 }, self.watch.next());
                     self.watch = Watch::from(self.watch.range().clone(), from);
-                    self.parts.push(Part { from, events: Vec::new(), last_end });
+                    self.parts.push(Part { from, events: Vec::new(), previous_end });
                 }
             }
             if store.revision() < self.watch.next().revision {

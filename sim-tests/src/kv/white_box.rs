@@ -7,11 +7,12 @@
 //! 1. Order: its index and revision are not older than those of any answer given before it began
 //!    (for reads this is rule I12).
 //! 2. Answer: a write has the answer that its command gives at its index. A read has the answer
-//!    that the store gives after its index. For a read that may be stale, this is the only check.
-//! 3. Origin: every command in the log belongs to one operation, which was answered with that index
-//!    or has an unknown outcome. No command is applied twice, before its request, or although it
-//!    was refused. An operation with a retry key may have several entries, but only one takes
-//!    effect.
+//!    that the store gives once it has applied the read's index. For a read that may be stale, this
+//!    is the only check.
+//! 3. Origin: every command in the log belongs to one operation. That operation either was answered
+//!    with the command's index, or has an unknown outcome. No command is applied twice, or before
+//!    it was requested. No refused command is applied. An operation with a retry key may have
+//!    several entries, but only one takes effect.
 //!
 //! It also checks rule I15: no lease expires before its TTL has passed.
 //!
@@ -137,7 +138,7 @@ fn decode(entry: &LoggedCommand) -> Result<LogCommand, Inconsistency> {
     })
 }
 
-/// Checks the answer to a read of this state.
+/// Checks the answer to `read` against the current state of `reference`.
 fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsistency> {
     let (given, at) = read.answered().expect("an answered read");
     let answer = reference.read(read, given);
@@ -228,8 +229,8 @@ struct EntryOrigins<'a> {
     history: &'a History,
     /// The answered writes, by index.
     answered: BTreeMap<LogIndex, &'a Operation>,
-    /// The writes of unknown outcome, grouped by content, in the order in which they began. It does
-    /// not matter from which of several equal writes an entry comes, so the first one is taken.
+    /// The writes of unknown outcome, grouped by content, in the order in which they began. If an
+    /// entry matches several equal writes, any of them will do, so the first one is taken.
     unknown: BTreeMap<WriteContent, VecDeque<&'a Operation>>,
     /// The writes with a retry key that may have taken effect. Each may have any number of entries.
     repeatable: BTreeMap<WriteContent, &'a Operation>,

@@ -32,8 +32,8 @@ struct PageObserver(Rc<RefCell<PageData>>);
 #[derive(Default)]
 struct PageData {
     machines: usize,
-    /// `[from, to, sent, ended, kind, text, reason of the loss]`. Only the newest are kept, because
-    /// a browser has to load the page.
+    /// `[from, to, sent, ended, kind, text, reason for the loss]`. Only the newest rows are kept,
+    /// so that a browser can still load the page.
     messages: VecDeque<Value>,
     in_flight: BTreeMap<CopyId, InFlight>,
     /// `[machine, time, role, term]`, at each change.
@@ -101,7 +101,7 @@ impl Page {
         let machines = usize::from(plan.machine_count());
         let last_recorded = vec![RecordedState::default(); machines];
         let data = PageData { machines, last_recorded, ..PageData::default() };
-        // The page shows the requests elsewhere, so its copy of the plan has none.
+        // The page shows the requests elsewhere, so leave them out of the plan's text.
         let without_ops = Plan { ops: Vec::new(), ..plan.clone() };
         Page {
             name: name.to_owned(),
@@ -199,7 +199,8 @@ impl<A: App> Observer<A> for PageObserver {
             }
             TraceEvent::Fault { number, fault, on } => {
                 match data.open_faults.remove(number) {
-                    // A triggered fault is reported twice: armed, then fired. End its first row.
+                    // A triggered fault is reported when it is armed, and again when it fires. The
+                    // second report ends the row of the first.
                     Some(place) => data.faults[place][1] = json!(at),
                     None => drop(data.open_faults.insert(*number, data.faults.len())),
                 }
@@ -228,7 +229,7 @@ impl<A: App> Observer<A> for PageObserver {
 }
 
 impl PageData {
-    /// Adds role, term and cursors of a machine if they have changed.
+    /// Adds rows for a machine's role, term and log indexes, if they have changed.
     fn record_state<A: App>(&mut self, at: u64, machine: Machine, view: &dyn View<A>) {
         let Some(replica) = view.replica(machine) else {
             return self.record_role(at, machine, "forming", 0);

@@ -48,14 +48,14 @@ struct MachineState {
     durable: Index,
     /// Whether the disk has synced entries and the replica has not been told yet.
     has_unreported_sync: bool,
-    /// The write that holds its newest vote, until the disk has synced that write.
+    /// The write that holds this node's newest vote, until the disk has synced that write.
     unsynced_vote: Option<WriteId>,
     /// Whether the node is receiving a snapshot.
     is_receiving: bool,
     /// The last snapshot chunk that this node received: the position of the snapshot, and the
     /// offset at which the chunk ended.
     last_chunk: (LogPosition, u64),
-    /// Whether the last node that asked it for a pre-vote had an older log.
+    /// Whether the sender of the last pre-vote request had an older log than this node.
     asked_with_older_log: bool,
 }
 

@@ -60,11 +60,11 @@ described_enum! {
     DiskFull,
     /// the log had space again
     DiskFreeAgain,
-    /// a snapshot of the leader could not be installed
+    /// a snapshot sent by the leader could not be installed
     InstallFailed,
     /// several writes shared one sync
     GroupCommit,
-    /// a node took a snapshot of its own
+    /// a node took a snapshot of its own state
     SnapshotTaken,
     /// a snapshot could not be written
     SnapshotFailed,
@@ -82,7 +82,7 @@ described_enum! {
     TransferFailed,
     /// a follower's log was truncated
     LogTruncated,
-    /// a snapshot of the leader was installed
+    /// a snapshot sent by the leader was installed
     SnapshotInstalled,
     /// a request was forwarded
     Forwarded,
@@ -126,7 +126,7 @@ described_enum! {
     OtherNodesFileRefused,
     /// a file of another cluster was refused
     OtherClustersFileRefused,
-    /// a file of a newer program was refused
+    /// a file written by a newer version of the program was refused
     NewerFileRefused,
     /// a file with valid checksums that contradicts itself was refused
     ContradictoryFileRefused,
@@ -144,7 +144,7 @@ described_enum! {
     ListContinued,
     /// a link had no room for a message
     LinkFull,
-    /// a disk without space for snapshots synced the log
+    /// the log was synced while the disk had no space for snapshots
     LogSyncedWithoutSnapshots,
     /// a cluster's liveness was checked in a calm period between faults
     CheckedBetweenFaults,
@@ -158,14 +158,14 @@ described_enum! {
     TruncatedUnderWrites,
     /// a vote took longer than an election timeout
     SlowVote,
-    /// an entry was larger than the limit of the follower that received it
+    /// a follower received an entry larger than its own entry size limit
     EntryBeyondOwnLimit,
-    /// a message had a term that no cluster reaches
+    /// a message had an implausibly high term
     AbsurdTermArrived,
 
-    // `MarkDetector` finds the marks below in the events of a run. The simulated world itself
-    // records the marks above.
-    /// a leader crashed after a sync, before its replica knew of it
+    // The simulated world records the marks above. `MarkDetector` derives the next group of marks
+    // from the events of a run.
+    /// a leader crashed after a sync, before its replica learned of the sync
     LeaderCrashedAfterSync,
     /// a follower crashed after its sync and before it acknowledged
     FollowerCrashedAfterSync,
@@ -185,7 +185,7 @@ described_enum! {
     SyncedEntriesTruncated,
     /// a former leader's log was truncated
     FormerLeaderTruncated,
-    /// a truncation and the entries that follow it were one write
+    /// one write both truncated the log and appended new entries
     TruncatedAndAppended,
     /// a candidate with an older log asked for a vote
     OlderLogAskedForVote,
@@ -195,13 +195,13 @@ described_enum! {
     PreVoteRefusedByLeader,
     /// a vote was refused because the node had voted for another candidate
     VoteAlreadyGiven,
-    /// two candidates asked for the same term
+    /// two candidates campaigned in the same term
     SplitVote,
     /// a leader was elected while another node still considered itself the leader
     TwoLeadersAtOnce,
-    /// a paused leader was replaced meanwhile
+    /// a leader was replaced while it was paused
     PausedLeaderReplaced,
-    /// a leader stepped down because it heard no quorum
+    /// a leader stepped down because it had not heard from a quorum
     LeaderLostItsQuorum,
     /// a leader heard of a later term
     LeaderDeposed,
@@ -211,11 +211,11 @@ described_enum! {
     OlderTermArrived,
     /// an append was refused: the log was too short
     AppendRefusedShort,
-    /// an append was refused: the log had another entry
+    /// an append was refused: the log had a conflicting entry
     AppendRefusedOther,
     /// an append repeated entries that were there already
     AppendRepeated,
-    /// an append had a commit index beyond the entries that it verified
+    /// an append had a commit index beyond its own last entry
     CommitAheadOfAppend,
     /// entries of older terms were committed together with an entry of the leader's own term
     OlderTermCommitted,
@@ -237,7 +237,7 @@ described_enum! {
     SnapshotTooLate,
     /// a learner was caught up by a snapshot
     LearnerCaughtUp,
-    /// a node was told to campaign at once
+    /// a node was told to campaign immediately
     ToldToCampaign,
     /// a read was answered after another leader was elected
     ReadOutlivedLeader,
@@ -259,7 +259,7 @@ described_enum! {
     LeaseMoved,
     /// a key changed while its slot was copied
     ChangedWhileCopied,
-    /// a move was completed by another leader than the one that began it
+    /// one leader began a move, and a later leader completed it
     MoveOutlivedLeader,
     /// a piece of a move was ignored, because it came twice or too late
     MovePieceIgnored,
@@ -269,7 +269,7 @@ described_enum! {
     MoveCancelledByMap,
     /// a move was cancelled because its slots were frozen for too long
     FrozenTooLong,
-    /// a lease kept slots from moving
+    /// a lease prevented slots from moving
     MoveCancelledByLease,
     /// a destination that had all data learned that the move was cancelled
     ReadyImportDiscarded,
@@ -277,7 +277,7 @@ described_enum! {
     WriteOvertakenByMove,
     /// a request waited for the end of a move
     RequestHeld,
-    /// a repeated write got its answer from the cluster to which the answer had moved
+    /// a retried write got its saved answer from the cluster to which its slot had moved
     MovedAnswerFound,
     /// a state was restored from a snapshot that was taken during a move
     RestoredDuringMove,

@@ -20,12 +20,12 @@ pub struct Report {
     pub nondeterministic: Vec<u64>,
     /// Processor time of the runs, in all threads.
     cpu: Duration,
-    /// Injected faults, by class.
+    /// How many faults of each kind were injected.
     faults: BTreeMap<String, u64>,
     ops: u64,
     acknowledged: u64,
-    /// Seeds that committed at least [`COMMITTED_MIN`] entries.
-    busy: u64,
+    /// How many seeds committed at least [`COMMITTED_MIN`] entries.
+    busy_seeds: u64,
     marks: Marks,
     /// How many seeds hit each coverage mark (a rare situation that some run must reach), in the
     /// order of [`Mark::ALL`].
@@ -49,7 +49,7 @@ impl Report {
         }
         self.ops += summary.counts.ops;
         self.acknowledged += summary.counts.writes_acknowledged;
-        self.busy += u64::from(COMMITTED_MIN <= summary.counts.committed);
+        self.busy_seeds += u64::from(COMMITTED_MIN <= summary.counts.committed);
         self.marks.join(summary.marks);
         self.hits.resize(Mark::ALL.len(), 0);
         for (hits, mark) in self.hits.iter_mut().zip(Mark::ALL) {
@@ -75,8 +75,8 @@ impl Report {
     pub fn shortcomings(&self) -> Vec<String> {
         let missing = self.marks.missing().into_iter();
         let mut short: Vec<String> = missing.map(|it| format!("never: {}", it.what())).collect();
-        if 2 * self.busy < self.seeds {
-            let (busy, seeds) = (self.busy, self.seeds);
+        if 2 * self.busy_seeds < self.seeds {
+            let (busy, seeds) = (self.busy_seeds, self.seeds);
             short.push(format!("only {busy} of {seeds} seeds committed {COMMITTED_MIN} entries"));
         }
         short
@@ -116,7 +116,7 @@ impl Report {
             self.median_span().as_secs_f64(),
             self.ops as f64 / seconds,
             self.acknowledged,
-            100 * self.busy / self.seeds.max(1)
+            100 * self.busy_seeds / self.seeds.max(1)
         )?;
         let faults: Vec<String> =
             self.faults.iter().map(|(class, count)| format!("{class} {count}")).collect();
@@ -146,7 +146,7 @@ fn hours(span: Duration) -> f64 {
     span.as_secs_f64() / 3600.0
 }
 
-/// The name of a fault in a plan, such as `slow-disk`.
+/// The kind of a fault as it is written in a plan, such as `slow-disk`.
 fn class_of(fault: &Fault) -> String {
     fault.to_string().split(' ').next().unwrap_or_default().to_owned()
 }

@@ -1,4 +1,4 @@
-//! How one run ended: its numbers, its hash, and the first broken rule.
+//! How one run ended: its counters, its hash, and the first broken rule.
 
 use raft_core::types::Time;
 

@@ -26,7 +26,7 @@ pub enum TraceEvent<'a, A: App> {
     // Network.
     /// A copy of a message is on its way.
     InFlight { copy: CopyId, from: Machine, to: Machine, arrives: Time, message: &'a Message },
-    /// A message is lost. `copy` is `None` if it was lost before it was on its way.
+    /// A message is lost. `copy` is `None` if the message never got onto the link.
     Lost { copy: Option<CopyId>, from: Machine, to: Machine, why: Loss },
 
     // Clients.
@@ -106,7 +106,8 @@ pub enum MachineEvent<'a> {
     /// decision, otherwise only changes of role.
     Note(&'a Note),
 
-    // Snapshots that a node writes of its own state, by the position of their last entry.
+    // Snapshots that a node takes of its own state. Each is identified by the position of its last
+    // entry.
     /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
     /// The snapshot is durable. A write that records the snapshot in the log follows.
@@ -120,8 +121,8 @@ pub enum MachineEvent<'a> {
 pub enum OpEnd<A: App> {
     Answered {
         answer: A::Answer,
-        /// The log index at which a write took effect, or up to which the state that was read had
-        /// been applied. Real clients do not learn it.
+        /// For a write: the log index at which it took effect. For a read: the applied index of the
+        /// state that was read. Real clients do not learn it.
         at: LogIndex,
     },
     /// The operation was not carried out and never will be. Every failed read also ends this way.
@@ -150,7 +151,7 @@ pub enum Exit {
     Storage(String),
     /// The data on the disk is damaged. The process does not change it.
     Damage(String),
-    /// Another process holds the directory.
+    /// Another process has locked the data directory.
     Locked,
     /// The state could not be restored from a snapshot.
     Restore(String),
@@ -183,7 +184,7 @@ pub enum Loss {
     Link,
     /// The link is cut.
     Cut,
-    /// No node runs there.
+    /// No node runs on the receiving machine.
     Down,
     /// The connection broke before the whole frame had arrived.
     Reset,

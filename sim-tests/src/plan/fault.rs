@@ -32,7 +32,8 @@ pub enum Target {
 /// - `target`: the machine that the fault affects
 /// - `lasts`: after this time the fault is reverted. If several faults of one kind overlap on a
 ///   machine, the strongest applies until it ends.
-/// - `down`: after this time the process is started again. On a damaged disk that may fail.
+/// - `down`: after this time the process is started again. That start may fail if the disk is
+///   damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case", deny_unknown_fields)]
 #[expect(missing_docs, reason = "the fields that many faults have are explained once, above")]
@@ -50,7 +51,7 @@ pub enum Fault {
         links: Links,
         #[serde(with = "duration")]
         lasts: Duration,
-        /// The interval at which the links open and close again; 0 if they stay cut.
+        /// The interval at which the links alternate between cut and working; 0 if they stay cut.
         #[serde(default, with = "duration")]
         flaps: Duration,
     },
@@ -121,8 +122,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Stored data changes. The disk's random generator chooses which of the used bytes are
-    /// damaged.
+    /// Bit rot: stored data is corrupted. The disk's random generator chooses which of the used
+    /// bytes are damaged.
     Rot {
         target: Target,
         rot: Rot,
@@ -132,7 +133,7 @@ pub enum Fault {
     /// From now on the monotonic clock of the machine drifts. (No node reads a wall clock.)
     Drift {
         target: Target,
-        /// Parts per million, -100 000 to 100 000.
+        /// The drift in parts per million, from -100 000 to 100 000.
         ppm: i32,
     },
     /// Timers of the machine fire late for a while.
@@ -148,7 +149,7 @@ pub enum Fault {
     Transfer {
         #[serde(default)]
         target: Target,
-        /// The machine of the next leader; `None`: the leader chooses.
+        /// The machine that should become the leader. If `None`, the current leader chooses one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<Machine>,
     },
@@ -161,7 +162,7 @@ pub enum Fault {
         lasts: Duration,
     },
     /// Fires once, when the target reaches `moment`. The fault waits no longer than `lasts`, and
-    /// resolves `target` again after each event.
+    /// looks up the machine that `target` stands for after each event.
     Triggered {
         target: Target,
         moment: Moment,
@@ -208,8 +209,8 @@ pub enum Fault {
     Membership { target: Target, change: Change },
     /// An operator changes the shard map, so that slots move between the clusters.
     ShardMap { change: MapChange },
-    /// Fires once, when any move of slots reaches `step`, and strikes the leader of the cluster
-    /// that has `role` in that move. The fault waits no longer than `lasts`.
+    /// Fires once, when any slot move reaches `step`. It affects the leader of the cluster that has
+    /// `role` in that move. The fault waits no longer than `lasts`.
     DuringMove {
         step: MoveStep,
         role: MoveRole,
@@ -247,7 +248,7 @@ pub enum Moment {
     ChangingVoters,
 }
 
-/// What happens when the moment of [`Fault::Triggered`] or [`Fault::DuringMove`] has come.
+/// What happens when a [`Fault::Triggered`] or [`Fault::DuringMove`] fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TriggeredFault {
@@ -296,7 +297,7 @@ pub enum Change {
     Promote,
     /// Removes the node. Its process keeps running.
     Remove,
-    /// Starts the node again with another name for its address.
+    /// Restarts the node under a new address, which is an alias of its old one.
     Readdress,
 }
 
@@ -304,7 +305,7 @@ pub enum Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CrashLoss {
-    /// Nothing: only the process died.
+    /// Nothing is lost: only the process died.
     Nothing,
     /// Each sector and each file name is kept or lost at random.
     Some,
@@ -331,8 +332,8 @@ pub enum Links {
     Split(MachineSet),
     /// All links except those between neighbours on a ring.
     NotRing,
-    /// The links between two halves of the machines, except those to and from this machine, which
-    /// still connects the halves.
+    /// Divides the machines into two halves, and selects the links between the halves. The links to
+    /// and from this machine are left out, so it still connects the halves.
     Bridge(Machine),
 }
 
@@ -340,9 +341,9 @@ pub enum Links {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LinkQuality {
-    /// The message is lost.
+    /// The probability that a message is lost.
     pub loss_ppm: u32,
-    /// The message arrives twice.
+    /// The probability that a message arrives twice.
     pub duplicate_ppm: u32,
     /// The longest delay of a duplicate. Half of the duplicates arrive soon after the original, the
     /// rest at any time up to this limit: perhaps minutes later, when the sender or the receiver
@@ -355,12 +356,12 @@ pub struct LinkQuality {
     /// The longest delay. Messages may overtake each other.
     #[serde(with = "duration")]
     pub delay_max: Duration,
-    /// The message takes up to five seconds longer.
+    /// The probability that a message takes up to five seconds longer.
     pub stall_ppm: u32,
-    /// A bit of the frame is flipped, or the frame is truncated.
+    /// The probability that a frame has a flipped bit or is truncated.
     pub corrupt_ppm: u32,
-    /// The bandwidth for appends, snapshots and their answers, which share one queue; 0: no limit.
-    /// Other messages have a connection of their own, as in the daemon.
+    /// The bandwidth for appends, snapshots and their answers, which share one queue. 0 means no
+    /// limit. Other messages have a connection of their own, as in the daemon.
     pub bytes_per_second: u64,
     /// How many bytes may wait in that queue. A message that does not fit is lost, but an empty
     /// queue accepts any message.
@@ -375,7 +376,7 @@ pub enum DiskError {
     Read,
     /// A write fails.
     Write,
-    /// A write writes only a part and fails.
+    /// A write stores only part of its data, and then fails.
     ShortWrite,
     /// A sync fails. Its data is marked clean and lost at the next crash, although later syncs
     /// succeed.

@@ -1,9 +1,10 @@
 //! Generates a plan from a seed.
 //!
-//! Each class of faults is enabled in half of the plans. One plan in eight has no class, and one in
-//! eight has all. Rates and durations vary by orders of magnitude. In nine plans of ten, only a
-//! minority of the disks of a cluster may be damaged, so the cluster has to serve again after the
-//! faults. In the others, all disks may be damaged.
+//! Faults are grouped into classes (network, disk, clock and so on), and each class is enabled in
+//! half of the plans. One plan in eight has no class enabled, and one in eight has them all. Rates
+//! and durations vary by orders of magnitude. In nine plans of ten, only a minority of the disks of
+//! a cluster may be damaged, so the cluster has to serve again after the faults. In the other
+//! plans, all disks may be damaged.
 //!
 //! The names of random streams must not change, or every seed would give a different plan. That is
 //! why some streams are not named after the function that uses them ("knobs" for `settings`).
@@ -69,7 +70,7 @@ pub fn generate(seed: u64) -> Plan {
     if 1 < plan.clusters {
         // The shard map has to fit into an entry of the log.
         plan.settings.entry_bytes_max = plan.settings.entry_bytes_max.max(8 << 10);
-        // Moves add many small entries. A snapshot after every few of them would take most time.
+        // Moves add many small entries. Frequent snapshots would then dominate the run time.
         plan.settings.snapshot_entries = plan.settings.snapshot_entries.max(20);
     }
     plan.other_limits = other_limits(&mut stream("other limits"), &plan);
@@ -119,12 +120,12 @@ fn spread_over_clusters(plan: &mut Plan, rng: &mut Rng) {
     }
 }
 
-/// The faults that are not part of scenarios, class by class.
+/// Generates the independent faults of each enabled class. `scenarios.rs` adds combined faults.
 fn faults<'a>(plan: &'a Plan, classes: &Classes, damageable: MachineSet) -> Vec<Timed<Fault>> {
     let maker = FaultMaker { machines: plan.machine_count(), plan, damageable };
-    let make = |name, is_on, make: fn(&FaultMaker<'a>, &mut Rng) -> Fault, most| {
+    let make = |name, is_on, make: fn(&FaultMaker<'a>, &mut Rng) -> Fault, count_max| {
         let mut rng = Rng::stream(plan.seed, name, 0);
-        let count = if is_on { rng.log_uniform(1, most) } else { 0 };
+        let count = if is_on { rng.log_uniform(1, count_max) } else { 0 };
         let mut one = |_| {
             let at = rng.span(Duration::from_millis(1), plan.fault_phase);
             Timed { at, what: make(&maker, &mut rng) }
@@ -314,8 +315,8 @@ fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp
     ops
 }
 
-/// The machines whose disks may be damaged. If the cluster has to recover, these are a minority of
-/// the voters, and all learners.
+/// The machines whose disks may be damaged. If the cluster has to recover, these are all learners
+/// plus a minority of the voters.
 fn damageable(rng: &mut Rng, plan: &Plan) -> MachineSet {
     if !plan.recoverable {
         return plan.machines().collect();
@@ -529,7 +530,7 @@ impl FaultMaker<'_> {
         Fault::Triggered { target, moment, lasts, effect }
     }
 
-    /// Damages a snapshot while it is being sent, after it was checked.
+    /// Damages a snapshot while it is being sent, after the sender has verified it.
     fn rot_while_sending(&self, rng: &mut Rng) -> Fault {
         let Some(victim) = self.damageable.pick(rng) else { return self.triggered(rng) };
         let rot = *rng.pick(&[Rot::Flip, Rot::Zero, Rot::Cut]);
@@ -550,7 +551,8 @@ impl FaultMaker<'_> {
         Fault::ByzantinePeer { target: self.target(rng), lasts: self.lasts(rng) }
     }
 
-    /// This fault causes no damage, because the original file is restored.
+    /// This fault does not count as disk damage, so it may hit any machine: the original file is
+    /// restored later.
     fn wrong_file(&self, rng: &mut Rng) -> Fault {
         let origin = match rng.below(8) {
             0 | 1 => Origin::Machine(self.machine(rng)),

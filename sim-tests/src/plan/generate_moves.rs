@@ -8,7 +8,7 @@ use super::generate::SLOW_SYNC;
 use super::*;
 use crate::rng::Rng;
 
-/// Adding this to the key of a lease operation chooses a key in another slot.
+/// Adding this to the key number of a lease operation puts the key into a different slot.
 const OTHER_LEASE_SLOT: u16 = 64;
 
 pub(super) fn add_moves(plan: &mut Plan) {
@@ -16,7 +16,7 @@ pub(super) fn add_moves(plan: &mut Plan) {
     let (mut sizes, mut requests) = (stream("move sizes"), stream("move requests"));
     let (mut changes, mut faults) = (stream("map changes"), stream("move faults"));
     plan.moves = settings(&mut sizes, plan);
-    shape_requests(&mut requests, plan);
+    adapt_requests(&mut requests, plan);
     let lines = [map_changes(&mut changes, plan), move_faults(&mut faults, plan)].concat();
     plan.faults.extend(lines.into_iter().filter(|line| line.at < plan.fault_phase));
     plan.faults.sort_by_key(|fault| fault.at);
@@ -33,7 +33,7 @@ fn settings(rng: &mut Rng, plan: &Plan) -> MoveSettings {
     }
 }
 
-fn shape_requests(rng: &mut Rng, plan: &mut Plan) {
+fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
     let limits = plan.machines().map(|machine| plan.settings_of(machine).entry_bytes_max);
     // An answer that is saved for retries may contain eight values. When it moves, it has to fit
     // into a log entry of the destination cluster.
@@ -46,7 +46,7 @@ fn shape_requests(rng: &mut Rng, plan: &mut Plan) {
         if rng.below(3) == 0 {
             op.size &= !0b11000;
         }
-        // A lease with keys in two slots keeps both from moving.
+        // A lease with keys in two slots prevents both slots from moving.
         if op.kind == OpKind::Lease && has_two_lease_slots && rng.below(6) == 0 {
             op.key += OTHER_LEASE_SLOT;
         }
@@ -101,8 +101,9 @@ fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     lines
 }
 
-/// In three plans of four: leaders that fail at a step of a move, clusters that are cut off from
-/// the others, and lost answers, which make clients repeat their writes after a move.
+/// Generates faults that disturb moves, in three plans of four. A leader fails at a step of a move,
+/// a cluster is cut off from the others, or answers are lost. Lost answers make clients repeat
+/// their writes after a move.
 fn move_faults(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let count = if rng.below(4) == 0 { 0 } else { rng.log_uniform(4, 30) };
     let clusters: Vec<Cluster> = plan.clusters().collect();

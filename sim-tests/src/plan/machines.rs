@@ -131,7 +131,7 @@ impl<T> PerMachine<T> {
 }
 
 impl<T: Default> Default for PerMachine<T> {
-    /// The default for as many machines as a plan can have.
+    /// One default value for each of the `MACHINES_MAX` machines.
     fn default() -> PerMachine<T> {
         (0..MACHINES_MAX).map(|_| T::default()).collect()
     }

@@ -1,9 +1,10 @@
 //! A plan: all decisions about a run that are made before it begins.
 //!
-//! [`generate`] makes a plan from a seed, and `world` carries it out. Every fault and every request
-//! is a line of its own, with its time and duration. So any line can be removed, and the rest is
-//! still a valid plan; shrinking relies on that. Failures are kept as plans and not as seeds,
-//! because a changed generator makes a different plan from the same seed.
+//! [`generate`] makes a plan from a seed, and `world` carries it out. In the text of a plan, every
+//! fault and every request is a self-contained line, with its own time and duration. So any line
+//! can be removed, and the rest is still a valid plan. Shrinking a failing plan relies on that.
+//! Failures are kept as plans and not as seeds, because a changed generator makes a different plan
+//! from the same seed.
 //!
 //! Machines are numbered from 1 in text (`m1`, `m2`). A machine has a disk, a clock and network
 //! links. The node that runs there has the id that is stored on the disk.
@@ -61,10 +62,11 @@ pub struct Plan {
     pub fault_phase: Duration,
     /// The settings of every node.
     pub settings: Settings,
-    /// If set, `m2`, `m4` and so on use these limits instead, as during a rolling change of flags.
-    /// All other settings are the same.
+    /// If set, `m2`, `m4` and so on use these limits instead, as during a rolling configuration
+    /// change. They take all other settings from `settings`.
     pub other_limits: Option<Limits>,
-    /// Drift of each machine's clock in parts per million, -100 000 to 100 000; missing ones are 0.
+    /// Drift of each machine's clock in parts per million, from -100 000 to 100 000. Machines
+    /// beyond the end of the list have no drift.
     pub drift_ppm: Vec<i32>,
     /// How long disk calls take when nothing is wrong.
     pub disk: DiskLatency,
@@ -129,7 +131,8 @@ pub struct Settings {
     pub snapshot_entries: u64,
     /// Bytes of log that are kept for slow followers although a snapshot covers them.
     pub retained_bytes_min: u64,
-    /// The most bytes of such covered log that a leader keeps for followers that are catching up.
+    /// Maximum bytes of log that a leader keeps for followers that are catching up, although a
+    /// snapshot covers them.
     pub retained_bytes_max: u64,
     /// Bytes of a snapshot in one message.
     pub chunk_bytes: u64,
@@ -182,7 +185,7 @@ pub struct ClientOp {
     /// How long the client waits for an answer.
     #[serde(with = "duration")]
     pub timeout: Duration,
-    /// The machine that the client asks; `None`: the client's current machine.
+    /// The machine that the client asks. If `None`, the client stays with its current machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<Machine>,
 }
@@ -329,8 +332,8 @@ impl Default for Plan {
 }
 
 impl Default for Settings {
-    /// Much like the defaults of the library, but with smaller log files and snapshots, so that a
-    /// short run needs many of them.
+    /// Much like the defaults of the library, but with smaller log files and snapshots, so that
+    /// even a short run creates many of them.
     fn default() -> Settings {
         Settings {
             heartbeat: Duration::from_millis(75),

@@ -47,7 +47,7 @@ pub enum MapChange {
 pub enum MoveStep {
     /// The destination has begun the move.
     Begun,
-    /// The source notes which keys change.
+    /// The source has begun the export, and tracks which keys change from now on.
     Exporting,
     /// The destination has some of the data.
     Copying,
@@ -71,7 +71,7 @@ pub enum MoveRole {
     Source,
     /// The cluster that gets the slots.
     Destination,
-    /// The cluster that orders the changes of the shard map.
+    /// The cluster through which all changes of the shard map go, which puts them in order.
     Coordinator,
 }
 

@@ -1,4 +1,4 @@
-//! Scenarios: a few faults and a burst of requests that belong together.
+//! Scenarios: a few coordinated faults together with a burst of requests.
 //!
 //! Faults at random times seldom create the situations in which bugs show: a deposed leader that
 //! still considers itself the leader, or a snapshot that is overtaken by a newer one. A scenario
@@ -35,12 +35,12 @@ impl PlanLines {
 /// The number of the first client that scenarios use, and how many clients they use. Clients with
 /// lower numbers send the plan's ordinary requests. A client has only one open request, so many
 /// clients are needed to make a leader without a quorum append many entries.
-const CLIENTS_FROM: u8 = 16;
+const FIRST_CLIENT: u8 = 16;
 const CLIENTS: u8 = 24;
 
 /// The first key that scenarios use. Each scenario client has a key of its own, so that the many
 /// requests with an unknown outcome do not make the history of one key hard to check.
-const KEYS_FROM: u16 = 64;
+const FIRST_KEY: u16 = 64;
 
 impl Scenarios<'_> {
     /// Makes this many scenarios, at random times of the fault phase.
@@ -66,8 +66,8 @@ impl Scenarios<'_> {
     }
 
     /// The leader is cut off from its peers, but not from its clients. For a while it still
-    /// considers itself the leader, longer if old answers arrive late. The peers elect a new
-    /// leader, which may crash before the old leader learns of the election.
+    /// considers itself the leader. Delayed answers from its peers prolong that time. The peers
+    /// elect a new leader, which may crash before the old leader learns of the election.
     fn isolated_leader(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
         if rng.coin() {
@@ -256,14 +256,14 @@ impl Scenarios<'_> {
         }
     }
 
-    /// The last batch that a disk syncs before a crash has large values with many zeroes, and is
+    /// A node syncs a batch of large values with many zeroes, and crashes. That batch is then
     /// damaged before the next start. (A sector of zeroes looks as if it was never written.)
     fn damaged_last_batch(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let Some(victim) = self.victim(rng) else { return };
         let mut then = at;
         while then < at + Duration::from_millis(60) {
             let number = rng.below(CLIENTS.into());
-            let (client, key) = (CLIENTS_FROM + number as u8, KEYS_FROM + number as u16);
+            let (client, key) = (FIRST_CLIENT + number as u8, FIRST_KEY + number as u16);
             let (kind, via) = (OpKind::Put, None);
             let size = 2 * rng.range(2_000..15_000) as u32;
             let timeout = Duration::from_secs(1);
@@ -306,8 +306,9 @@ impl Scenarios<'_> {
         }
     }
 
-    /// Adds a burst of requests from many clients to all machines. `writes` is the percentage of
-    /// writes. Each request has a random timeout up to `timeout_max`.
+    /// Adds a burst of requests from many clients to all machines. `every` is the mean time between
+    /// requests, and `writes` is the percentage of writes. Each request has a random timeout up to
+    /// `timeout_max`.
     fn burst(
         &self,
         rng: &mut Rng,
@@ -325,9 +326,9 @@ impl Scenarios<'_> {
                 it if it < writes => OpKind::Put,
                 _ => OpKind::Get,
             };
-            let key = KEYS_FROM + u16::from(number);
+            let key = FIRST_KEY + u16::from(number);
             let timeout = rng.span(timeout_max / 8, timeout_max);
-            let client = CLIENTS_FROM + number;
+            let client = FIRST_CLIENT + number;
             let size = rng.range(1..64) as u32;
             let what = ClientOp { client, via, kind, key, size, timeout };
             lines.ops.push(Timed { at, what });
@@ -343,6 +344,7 @@ impl Scenarios<'_> {
         }
     }
 
+    /// The minimum election timeout, which is the unit of time in scenarios.
     fn timeout(&self) -> Duration {
         self.plan.settings.election_timeout_min
     }
@@ -410,8 +412,8 @@ mod tests {
             assert_eq!(plan.to_string().parse().as_ref(), Ok(&plan));
             assert_eq!(plan.validation_error(), None);
             for Timed { what, .. } in &plan.ops {
-                let number = what.client.checked_sub(CLIENTS_FROM).expect("a client of scenarios");
-                assert!(number < CLIENTS && what.key == KEYS_FROM + u16::from(number));
+                let number = what.client.checked_sub(FIRST_CLIENT).expect("a client of scenarios");
+                assert!(number < CLIENTS && what.key == FIRST_KEY + u16::from(number));
                 assert!(what.via.is_none_or(|via| via.0 < plan.machine_count()));
             }
             Drawn { at, timeout, plan }

@@ -1,4 +1,5 @@
-//! Shrinks a failing plan: fewer faults and requests and smaller numbers, but the same broken rule.
+//! Shrinks a failing plan: finds one that breaks the same rule with fewer faults, fewer requests
+//! and smaller numbers.
 //!
 //! First, the lines (faults and requests) after the failure or long before it are removed, and
 //! settings are replaced by their defaults. Then large blocks of lines are removed, then smaller
@@ -34,9 +35,9 @@ const SEEDS_FOR_FEW_LINES: u64 = 6;
 /// With this many lines or fewer, runs are short enough to try more seeds.
 const FEW_LINES: usize = 200;
 
-/// Shrinks a failing plan. `run` returns the violation of a plan and the simulated time of the run.
-/// As soon as `is_over` returns true, the result is the smallest plan so far. `None` if the plan
-/// does not fail.
+/// Shrinks a failing plan. `run` runs a plan, and returns its violation (if any) and its simulated
+/// duration. When `is_over` returns true, shrinking stops and returns the smallest plan so far.
+/// Returns `None` if the plan does not fail.
 pub fn shrink(
     plan: &Plan,
     run: impl FnMut(&Plan) -> (Option<Violation>, Duration),
@@ -227,7 +228,7 @@ where
     }
 }
 
-/// The mildest value that can replace this one in the text of a fault.
+/// The most harmless replacement for this JSON value of a fault: 0, `0s`, or no data loss.
 fn smallest(value: &Value) -> Value {
     match value.as_str() {
         None if value.is_number() => 0.into(),

@@ -38,7 +38,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         return Some(invalid);
     }
     if message.body.is_from_leader() && rng.coin() {
-        // The same message from a different node, although a term has only one leader.
+        // A leader's message with a different sender, as if the term had a second leader.
         invalid.from = other_member(message, raft);
         return Some(invalid);
     }
@@ -211,7 +211,8 @@ mod tests {
         SnapshotMeta { position: at(4, 2), membership: membership(), body_bytes: 9, digest: 0 }
     }
 
-    /// A function that makes a node, and the term and the bodies of the messages that it receives.
+    /// A test case: a function that builds a node, the term of the messages sent to it, and their
+    /// bodies.
     type Case<'a> = (fn() -> Raft, u64, &'a [Body]);
 
     /// Everything that an invalid message must not change.

@@ -18,7 +18,8 @@ pub(super) enum Caller {
     Node(Machine, CallId),
     /// The operator who assigns keys to this cluster.
     Operator(Cluster),
-    /// The task of an operator, which waits for the result of the step with this id.
+    /// An operator's task, such as changing the shard map. The id identifies the step of the task
+    /// that waits for the answer.
     Task(CallId),
 }
 

@@ -9,7 +9,7 @@ use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Machine};
 
 pub(super) struct Client<A: App> {
-    /// Operations that are due and wait until the open operation has ended.
+    /// Operations whose planned time has come, but that must wait for the open operation to end.
     pub(super) queue: VecDeque<ClientOp>,
     pub(super) open: Option<OpenOp<A>>,
     /// The machine that the client sends requests to.

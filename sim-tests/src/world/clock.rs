@@ -16,7 +16,7 @@ pub struct Clock {
 const MILLION: i128 = 1_000_000;
 
 impl Clock {
-    /// A clock that begins at `local` when the world begins.
+    /// A clock that shows `local` at world time 0.
     pub fn new(local: Time, ppm: i32) -> Clock {
         Clock { world: 0, local: local.0, ppm }
     }

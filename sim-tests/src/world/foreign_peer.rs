@@ -1,9 +1,9 @@
 //! Simulates a foreign peer: a node of another cluster that sends messages to a node of this
 //! cluster by mistake. Its messages have a higher term.
 //!
-//! Half of the frames imitate another version of the program: their checksum is valid, but most
-//! have malformed or contradictory content. For every frame, the codec must either refuse it or
-//! report the id of the other cluster.
+//! Half of its frames (encoded messages) imitate another version of the program: their checksum is
+//! valid, but most have malformed or contradictory content. For every frame, the codec must either
+//! refuse it or report the id of the other cluster.
 
 use bytes::{BufMut, BytesMut};
 use raft_core::codec::encode_frame;

@@ -1,10 +1,10 @@
 //! A machine and the process that runs on it.
 //!
 //! The process does the same as the daemon: it opens its data directory, forms a cluster if it has
-//! none, and runs a `Replica` over a `LogWriter` and a `PieceReader`. For each thread of the daemon
-//! (raft, log, segments, removal, snapshot writer, snapshot reader), a field of `RunningNode` holds
-//! the work in progress. A storage call takes effect at the end of its simulated duration. If the
-//! process crashes before that, only part of the call is carried out.
+//! none, and runs a `Replica` over a `LogWriter` and a `PieceReader`. The daemon's threads (raft,
+//! log, segments, removal, snapshot writer, snapshot reader) are not real threads here: a field of
+//! `RunningNode` holds the work in progress of each. A storage call takes effect at the end of its
+//! simulated duration. If the process crashes before that, only part of the call is carried out.
 //!
 //! This file has the types and small queries. `events/` has the code that changes them.
 
@@ -43,7 +43,8 @@ pub(super) struct Host<A: App> {
     pub(super) id: NodeId,
     pub(super) disk: MachineDisk,
     pub(super) clock: Clock,
-    /// Grows when a process starts and when it ends. Events of an earlier incarnation are ignored.
+    /// A counter that is incremented when a process starts and when it ends. Events of an earlier
+    /// incarnation are ignored.
     pub(super) incarnation: u32,
     pub(super) process: Process<A>,
     pub(super) paused_until: Time,
@@ -152,7 +153,9 @@ pub(super) struct RunningNode<A: App> {
     pub(super) decoder: FrameDecoder,
     pub(super) inbox: Inbox,
     pub(super) started: Time,
+    /// When the raft thread can begin its next pass (one round of work).
     pub(super) busy_until: Time,
+    /// Whether a pass is already scheduled for when the raft thread is no longer busy.
     pub(super) pass_due: bool,
     /// The earliest scheduled wake-up of the replica.
     pub(super) wake_at: Time,
@@ -171,15 +174,16 @@ pub(super) struct RunningNode<A: App> {
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
     /// known when it began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
+    /// The leader and the role after the last pass, kept to detect changes.
     pub(super) leader: Option<NodeId>,
     pub(super) role: RoleName,
     /// The values that `note_membership` last saw, so that it can skip unchanged ones: the position
     /// of the newest membership in the log, the term of the last committed entry, and whether that
     /// membership is committed.
     pub(super) noted_membership: ((LogPosition, Term), bool),
-    /// An operator is stopping the node, and will start it again after this time.
+    /// Set while an operator is stopping the node: how long the node will stay down.
     pub(super) restart_after: Option<Duration>,
-    /// The node takes no new requests, and ends at this time at the latest.
+    /// Set during an orderly stop: the node takes no new requests, and exits by this time.
     pub(super) stop_deadline: Option<Time>,
 }
 
@@ -198,6 +202,7 @@ pub(super) struct Inbox {
 #[derive(Default)]
 pub(super) struct LogThread {
     pub(super) queued: Vec<Write>,
+    /// The writes of the storage call in progress; `None` if the thread is idle.
     pub(super) writing: Option<Vec<Write>>,
     /// The attempt to make a new segment has ended since the log thread last ran.
     pub(super) segment_job_ended: bool,
@@ -275,6 +280,7 @@ impl LastingFaults {
 }
 
 impl FormingProcess {
+    /// Updates `candidate_cluster` from the current state of `bootstrap`.
     pub(super) fn update_known_cluster(&mut self, now: Time) {
         if let NodeState::Fresh { digest } = self.bootstrap.hello().state
             && digest != self.candidate_cluster.id

@@ -38,7 +38,7 @@ impl Memberships {
         self.by_position.is_empty()
     }
 
-    /// The membership in force, if no other one is possible.
+    /// The only possible membership; `None` if there are several, or none.
     pub(super) fn only(&self) -> Option<&Membership> {
         let mut all = self.by_position.values();
         all.next().filter(|_| all.next().is_none())
@@ -94,8 +94,8 @@ impl Memberships {
             && self.by_position.values().all(|membership| {
                 let voters: Vec<NodeId> =
                     membership.voters().iter().copied().filter(|id| Some(*id) != removed).collect();
-                let left = voters.iter().filter(|id| !lost(**id)).count();
-                (voters.len() + lost_learners(membership)) / 2 < left
+                let remaining = voters.iter().filter(|id| !lost(**id)).count();
+                (voters.len() + lost_learners(membership)) / 2 < remaining
             })
     }
 }

@@ -59,17 +59,21 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
-    /// Whether replicas emit a trace note for each decision.
+    /// Whether replicas describe each of their decisions in the trace.
     traced: bool,
     now: Time,
     queue: Queue,
     hosts: PerMachine<Host<A>>,
     network: Network,
     clients: Vec<Client<A>>,
+    /// The requests that nodes are working on.
     calls: BTreeMap<CallId, ActiveCall<A>>,
-    /// The tasks of leaders and operators, keyed by the id of their current step.
+    /// The background tasks of leaders and operators, such as moving slots. They are keyed by the
+    /// id of their current step.
     tasks: BTreeMap<CallId, ActiveTask<A>>,
+    /// The last call id that was assigned.
     last_call: CallId,
+    /// The last id that was assigned to a copy of a message. A duplicated message has two copies.
     last_copy: CopyId,
     /// The packets in flight, indexed by the number in their `PacketArrived` event. `free_packets`
     /// lists the unused slots.
@@ -86,11 +90,13 @@ pub struct World<A: App> {
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
     memberships: Vec<Memberships>,
+    /// One element for each cluster.
     progress: Vec<ClusterProgress>,
     /// For each cluster: the current period without faults; `None` while something is wrong.
     calm: Vec<Option<Calm>>,
     phase: Phase,
-    /// The random stream for delays of clients, and for all choices without a stream of their own.
+    /// The random generator for delays of clients, and for all choices that have no generator of
+    /// their own.
     rng: Rng,
     /// A buffer that `report_applied` reuses to save allocations. It is empty between calls.
     state_events: Vec<StateEvent>,
@@ -118,7 +124,7 @@ enum Phase {
     /// The faults are over. Each listed cluster has to serve again with a quorum, and then with all
     /// its members.
     Recovery(Vec<Recovery>),
-    /// All clusters have recovered. The moves between them have to end by this time.
+    /// All clusters have recovered. All moves of slots between them have to end by the given time.
     LastMoves(Time),
     Done,
 }
@@ -282,7 +288,7 @@ impl<A: App> World<A> {
     }
 
     fn handle(&mut self, event: Event) {
-        let has_faults = matches!(self.phase, Phase::Faults);
+        let is_fault_phase = matches!(self.phase, Phase::Faults);
         match event {
             Event::Process { machine, incarnation, what } => {
                 let host = &self.hosts[machine];
@@ -295,10 +301,10 @@ impl<A: App> World<A> {
                 self.handle_process_event(machine, what);
             }
             Event::PacketArrived(number) => self.packet_arrived(number),
-            Event::Op(line) if has_faults && self.clusters_know_their_keys() => {
+            Event::Op(line) if is_fault_phase && self.clusters_know_their_keys() => {
                 self.op_due(self.plan.ops[line as usize].what)
             }
-            Event::Fault(line) if has_faults => self.inject_fault(line as usize),
+            Event::Fault(line) if is_fault_phase => self.inject_fault(line as usize),
             Event::Op(_) | Event::Fault(_) => {}
             Event::ClientTimeout(client, op) => self.client_timeout(client, OpId(op)),
             Event::CallTimeout(call) => self.call_timeout(call),

@@ -20,7 +20,7 @@ pub(super) struct Network {
     /// The current quality of each link; `None` if it is cut.
     quality: Vec<Option<LinkQuality>>,
     /// For each link with limited bandwidth: when it will have transmitted all queued messages.
-    free_at: Vec<Time>,
+    busy_until: Vec<Time>,
     /// The faults in effect, oldest first.
     faults: Vec<LinkFault>,
 }
@@ -41,7 +41,7 @@ pub(super) enum LinkEffect {
     Quality(LinkQuality),
     Cut,
     /// A flapping (intermittent) cut, in the phase in which messages get through.
-    OpenCut,
+    SuspendedCut,
 }
 
 /// What happens to a message on its way.
@@ -63,8 +63,8 @@ impl Network {
         assert!(machines <= usize::from(MACHINES_MAX), "a `LinkSet` has a bit for each link");
         let links = machines * machines;
         let quality = vec![Some(LinkQuality::GOOD); links];
-        let free_at = vec![Time(0); links];
-        Network { machines, rng, quality, free_at, faults: Vec::new() }
+        let busy_until = vec![Time(0); links];
+        Network { machines, rng, quality, busy_until, faults: Vec::new() }
     }
 
     /// Decides whether and when a message of `bytes` bytes arrives. With `bytes` 0, the message
@@ -79,12 +79,12 @@ impl Network {
             let time = |bytes: u64| {
                 Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / quality.bytes_per_second)
             };
-            let begin = self.free_at[link].max(now);
+            let begin = self.busy_until[link].max(now);
             if now < begin && time(quality.queue_bytes_max) < begin.since(now) + time(bytes) {
                 return Route::Lost(Loss::Full);
             }
-            self.free_at[link] = begin + time(bytes);
-            after = self.free_at[link].since(now);
+            self.busy_until[link] = begin + time(bytes);
+            after = self.busy_until[link].since(now);
         }
         let rng = &mut self.rng;
         if rng.chance(quality.loss_ppm) {
@@ -96,9 +96,9 @@ impl Network {
         }
         let again = rng.chance(quality.duplicate_ppm).then(|| {
             let longest = quality.duplicate_delay_max;
-            let is_soon = rng.coin();
+            let prefers_short_delay = rng.coin();
             after
-                + if is_soon {
+                + if prefers_short_delay {
                     rng.log_uniform_duration(Duration::ZERO, longest)
                 } else {
                     rng.span(Duration::ZERO, longest)
@@ -120,8 +120,8 @@ impl Network {
     /// Switches the flapping cut with this fault number between cut and connected.
     pub(super) fn toggle(&mut self, number: usize) {
         for fault in self.faults.iter_mut().filter(|it| it.number == number) {
-            let is_open = matches!(fault.effect, LinkEffect::OpenCut);
-            fault.effect = if is_open { LinkEffect::Cut } else { LinkEffect::OpenCut };
+            let is_open = matches!(fault.effect, LinkEffect::SuspendedCut);
+            fault.effect = if is_open { LinkEffect::Cut } else { LinkEffect::SuspendedCut };
         }
         self.update_quality();
     }
@@ -167,13 +167,13 @@ impl Network {
         for (link, quality) in self.quality.iter_mut().enumerate() {
             let (from, to) = (link / self.machines, Machine((link % self.machines) as u8));
             let mut effects = self.faults.iter().filter(|it| it.links[from].contains(to));
-            let now = effects.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
+            let updated = effects.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
                 LinkEffect::Quality(quality) => Some(quality),
-                LinkEffect::OpenCut => Some(before),
+                LinkEffect::SuspendedCut => Some(before),
                 LinkEffect::Cut => None,
             });
-            if *quality != now {
-                (*quality, self.free_at[link]) = (now, Time(0));
+            if *quality != updated {
+                (*quality, self.busy_until[link]) = (updated, Time(0));
             }
         }
     }
@@ -191,7 +191,7 @@ mod tests {
         Network::new(machines, Rng::new(1))
     }
 
-    fn open(network: &Network) -> Vec<(u8, u8)> {
+    fn open_links(network: &Network) -> Vec<(u8, u8)> {
         let all = 0..network.machines as u8;
         let pairs = all.clone().flat_map(|a| all.clone().map(move |b| (a, b)));
         pairs.filter(|(a, b)| a != b && network.is_open(Machine(*a), Machine(*b))).collect()
@@ -203,9 +203,9 @@ mod tests {
             let mut it = network(4);
             let set = it.select(links, |_| Some(Machine(0)));
             it.begin(1, set, LinkEffect::Cut);
-            let still_open = open(&it);
+            let still_open = open_links(&it);
             it.end(1);
-            assert_eq!(open(&it).len(), 12, "{links:?} heals");
+            assert_eq!(open_links(&it).len(), 12, "{links:?} heals");
             still_open
         };
         assert_eq!(cut(Links::All), []);
@@ -247,12 +247,12 @@ mod tests {
     fn messages_wait_for_the_bandwidth_and_only_so_many_fit() {
         let mut it = network(2);
         let all = it.select(Links::All, |_| None);
-        let still = (Duration::ZERO, Duration::ZERO);
+        let no_delay = (Duration::ZERO, Duration::ZERO);
         let slow = LinkQuality {
             bytes_per_second: 1_000,
             queue_bytes_max: 2_500,
-            delay_min: still.0,
-            delay_max: still.1,
+            delay_min: no_delay.0,
+            delay_max: no_delay.1,
             ..LinkQuality::GOOD
         };
         it.begin(1, all, LinkEffect::Quality(slow));

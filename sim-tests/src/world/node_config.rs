@@ -7,7 +7,7 @@ use raft_core::types::NodeId;
 
 use crate::plan::{MACHINES_MAX, Machine, Settings};
 
-/// An address with this prefix is another name for the same machine.
+/// Putting this prefix before a machine's address gives a second address for that machine.
 pub(super) const ALIAS_PREFIX: &str = "lan.";
 
 pub(super) fn node_name(machine: Machine) -> String {

@@ -13,7 +13,7 @@ use crate::observers::trace::CopyId;
 use crate::plan::Machine;
 
 pub(super) enum Packet<A: App> {
-    /// A message between replicas, encoded.
+    /// An encoded message between replicas. `copy` tells the copies of a duplicated message apart.
     Frame { copy: CopyId, from: Machine, to: Machine, sent: Time, frame: BytesMut },
     /// A node asks another node for its identity. `incarnation` identifies the asking process, so
     /// that a reply can be ignored after a restart.
@@ -56,7 +56,7 @@ pub(super) enum Packet<A: App> {
     },
     /// The response to a `Forward`.
     ForwardResponse { call: CallId, response: Response<A> },
-    /// A machine notices that the process of `node`, on `down_machine`, has ended.
+    /// Machine `to` notices that the process of `node`, on `down_machine`, has ended.
     PeerDown { to: Machine, down_machine: Machine, node: NodeId },
 }
 
@@ -65,7 +65,8 @@ pub(super) enum Packet<A: App> {
 pub(super) enum HelloPurpose {
     /// The asking node is looking for its peers. `request_id` matches the answer to its request.
     Bootstrap { request_id: u64 },
-    /// The asking node is a leader, and the other node has asked to join its cluster.
+    /// The asking node is a leader, and the other node has asked to join its cluster. `votes` says
+    /// whether that node wants to become a voter.
     Admission { votes: bool },
 }
 

@@ -20,7 +20,7 @@ pub(super) enum Event {
     PacketArrived(u32),
     /// A client begins the request with this number in the plan.
     Op(u32),
-    /// A client gives up waiting for this operation.
+    /// A client (first number) gives up waiting for an operation (second number).
     ClientTimeout(u8, u32),
     /// A call (a request that a node is working on) reaches its deadline or the end of a wait.
     CallTimeout(CallId),
@@ -32,17 +32,17 @@ pub(super) enum Event {
     ToggleCut(u32),
     /// The time for faults and requests is over.
     EndOfFaultPhase,
-    /// Time to check whether the clusters serve again.
+    /// Time to check whether the clusters serve again, after the fault phase has ended.
     CheckLiveness,
-    /// Time to check whether the clusters have recovered from a fault during the fault phase.
+    /// Time to check, between two faults, whether the clusters have recovered from the last one.
     CheckHealing,
-    /// Time to assign keys to the clusters that do not know theirs yet.
+    /// Time to tell the clusters which keys they own, if they do not know that yet.
     AssignKeys,
     /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
     /// The task step with this id has a result, or has timed out.
     Task(CallId),
-    /// Time to check whether all moves between the clusters have ended.
+    /// Time to check whether all moves of slots between the clusters have ended.
     CheckMoves,
 }
 
@@ -57,26 +57,26 @@ pub(super) enum ProcessEvent {
     Opened = 2,
     /// The process has written the membership of its new cluster.
     Formed = 3,
-    /// A deadline of the bootstrapping.
+    /// A timer of the bootstrapping (forming or joining a cluster) expires.
     BootstrapWake = 4,
     /// The raft thread processes its inbox, after being busy or after waiting to batch reads.
     RaftPass = 5,
-    /// A deadline of the replica.
+    /// A timer of the replica expires.
     RaftWake = 6,
     /// The log thread has written and synced its current writes.
     LogDone = 7,
-    /// A deadline of the log thread.
+    /// A timer of the log thread expires.
     LogWake = 8,
     /// The next log segment has been created.
     SegmentDone = 9,
     /// One step of writing a snapshot is done: opening the file, writing a piece, or finishing.
     SnapshotStep = 10,
-    /// A piece of a snapshot is read.
+    /// A piece of a snapshot has been read.
     SnapshotRead = 11,
-    /// Old files are removed.
+    /// Old files have been removed.
     RemovalDone = 20,
-    /// The next step of a node that is stopping: it has transferred its leadership, or a timeout
-    /// has passed.
+    /// A node that is stopping takes its next step, because it has transferred its leadership or a
+    /// timeout has passed.
     StopNode = 22,
     /// A pause is over.
     Resume = 23,
@@ -114,21 +114,21 @@ pub(super) struct Queue {
     /// because thousands of them would slow down every heap operation.
     planned: Vec<Reverse<Scheduled>>,
     sequence: u32,
-    ties: Rng,
+    tie_breaks: Rng,
 }
 
 /// An event with its place in the order of all events.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Scheduled {
     at: Time,
-    tie: u32,
+    tie_break: u32,
     sequence: u32,
     event: Event,
 }
 
 impl Queue {
-    pub(super) fn new(ties: Rng) -> Queue {
-        Queue { heap: BinaryHeap::new(), planned: Vec::new(), sequence: 0, ties }
+    pub(super) fn new(tie_breaks: Rng) -> Queue {
+        Queue { heap: BinaryHeap::new(), planned: Vec::new(), sequence: 0, tie_breaks }
     }
 
     /// Schedules an event. An event at [`Time::NEVER`] is dropped.
@@ -159,6 +159,7 @@ impl Queue {
 
     fn schedule(&mut self, at: Time, event: Event) -> Reverse<Scheduled> {
         self.sequence += 1;
-        Reverse(Scheduled { at, tie: self.ties.bits() as u32, sequence: self.sequence, event })
+        let tie_break = self.tie_breaks.bits() as u32;
+        Reverse(Scheduled { at, tie_break, sequence: self.sequence, event })
     }
 }

@@ -1,4 +1,4 @@
-//! The tasks that leaders and operators are working on.
+//! The background tasks that leaders and operators are working on, such as moving slots.
 
 use raft_core::types::Term;
 
@@ -9,7 +9,7 @@ use crate::plan::{Machine, MachineSet};
 /// A task that waits for the result of its last step.
 pub(super) struct ActiveTask<A: App> {
     pub(super) task: Box<dyn Task<A>>,
-    /// `None` for the task of an operator.
+    /// The leader that runs the task; `None` if an operator runs it.
     pub(super) leader: Option<Leadership>,
     /// The input of the next step. Until a result arrives, this holds the input to use after a
     /// timeout.

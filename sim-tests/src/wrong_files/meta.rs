@@ -1,9 +1,11 @@
-//! Makes wrong META files. `raft_core::storage::meta` documents the format.
+//! Makes wrong META files (the file with a node's identity). `raft_core::storage::meta` documents
+//! the format.
 
 use super::{set_u32, u32_at, update_crc};
 use crate::plan::Origin;
 use crate::rng::Rng;
 
+// Offsets in the file.
 const FORMAT_AT: usize = 8;
 const LENGTH_AT: usize = 12;
 const FORMED_AT: usize = 24;
@@ -35,13 +37,13 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
             }
             // Not UTF-8.
             3 => bytes[NAME_AT] = 0xff,
-            // This arm and the next truncate the file. Here the checksum directly follows the node
-            // id; in the next arm it follows the first eight bytes.
+            // Truncate the file, so that the checksum directly follows the node id.
             4 => {
                 bytes.truncate(FORMED_AT + CRC_BYTES);
                 let length = bytes.len() as u32;
                 set_u32(&mut bytes, LENGTH_AT, length);
             }
+            // Truncate the file, so that the checksum directly follows the first eight bytes.
             _ => bytes.truncate(FORMAT_AT + CRC_BYTES),
         },
     }

@@ -11,8 +11,9 @@ mod snapshot;
 use crate::plan::{FileKind, Origin};
 use crate::rng::Rng;
 
-/// Forges a wrong file from `bytes`. Returns `None` if `origin` does not apply to this file, and
-/// for [`Origin::Machine`], because such files are copied from another disk.
+/// Forges a wrong file from `bytes`. `origin` says where the file should seem to come from. Returns
+/// `None` if `origin` does not apply to this file, and for [`Origin::Machine`], because such files
+/// are copied from another disk.
 pub fn forge(kind: FileKind, bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option<Vec<u8>> {
     match kind {
         FileKind::Wal => segment::forge(bytes, origin, rng),

@@ -151,7 +151,7 @@ fn make_record_inconsistent(
         1 => set_u32(head, PAYLOAD_LENGTH_AT, 1 << 30),
         // Violate the rule that a close record is alone in its batch.
         2 if is_last && 1 < batch.records.len() => head[KIND_AT] = RecordKind::Close as u8,
-        _ if is(kind, RecordKind::Entry) => match rng.below(4) {
+        _ if is_kind(kind, RecordKind::Entry) => match rng.below(4) {
             0 => set_u64(head, INDEX_AT, u64::MAX),
             1 => head[SUB_KIND_AT] = 200,
             // Becomes a truncation beyond the log's end.
@@ -159,7 +159,7 @@ fn make_record_inconsistent(
             _ => increment(head, INDEX_AT),
         },
         // The vote is cut short.
-        _ if is(kind, RecordKind::HardState) && 0 < payload && is_last => {
+        _ if is_kind(kind, RecordKind::HardState) && 0 < payload && is_last => {
             let cut = rng.range(1..8) as usize;
             set_u32(head, PAYLOAD_LENGTH_AT, (payload - cut) as u32);
             head[RECORD_HEAD + payload - cut..RECORD_HEAD + payload].fill(0);
@@ -167,16 +167,16 @@ fn make_record_inconsistent(
         }
         // The term goes back to 0. Skip the first batches, where 0 may be valid: a node that joins
         // a cluster is still in term 0 before its third batch.
-        _ if is(kind, RecordKind::HardState) && 3 < batch.sequence && rng.coin() => {
+        _ if is_kind(kind, RecordKind::HardState) && 3 < batch.sequence && rng.coin() => {
             set_u64(head, TERM_AT, 0);
         }
         // The record becomes an entry with index 0, which is never valid.
-        _ if is(kind, RecordKind::HardState) => {
+        _ if is_kind(kind, RecordKind::HardState) => {
             head[KIND_AT] = RecordKind::Entry as u8;
             set_u64(head, INDEX_AT, 0);
         }
-        _ if is(kind, RecordKind::Truncate) => set_u64(head, INDEX_AT, u64::MAX),
-        _ if is(kind, RecordKind::Mark) => match rng.below(4) {
+        _ if is_kind(kind, RecordKind::Truncate) => set_u64(head, INDEX_AT, u64::MAX),
+        _ if is_kind(kind, RecordKind::Mark) => match rng.below(4) {
             0 => head[SUB_KIND_AT] = 7,
             1 => increment(head, INDEX_AT),
             // A mark record (it notes a durable snapshot) repeats the index at the start of its
@@ -188,7 +188,7 @@ fn make_record_inconsistent(
                 set_u64(head, RECORD_HEAD, u64::MAX);
             }
         },
-        _ if is(kind, RecordKind::State) => match rng.below(2) {
+        _ if is_kind(kind, RecordKind::State) => match rng.below(2) {
             // The first snapshot mark inside the state record claims to be longer than the record.
             0 if 17 < payload => set_u32(head, RECORD_HEAD + 17, 1 << 30),
             // Violate the rule that a segment begins with a state record.
@@ -206,7 +206,7 @@ fn make_record_inconsistent(
     0
 }
 
-fn is(byte: u8, kind: RecordKind) -> bool {
+fn is_kind(byte: u8, kind: RecordKind) -> bool {
     byte == kind as u8
 }
 

@@ -45,7 +45,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
             }
             5 => bytes.push(0),
             6 => bytes.truncate(rng.range(8..header_length as u64) as usize),
-            _ => contradict_body(&mut bytes, header_length, rng),
+            _ => make_body_inconsistent(&mut bytes, header_length, rng),
         },
     }
     if let Some(page) = bytes.get_mut(..header_length) {
@@ -55,7 +55,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
 }
 
 /// Makes the pieces, their count and their digests contradict each other or the log.
-fn contradict_body(bytes: &mut [u8], header_length: usize, rng: &mut Rng) {
+fn make_body_inconsistent(bytes: &mut [u8], header_length: usize, rng: &mut Rng) {
     let footer = bytes.len() - FOOTER_BYTES;
     let body = &mut bytes[header_length..];
     let end = footer - header_length;

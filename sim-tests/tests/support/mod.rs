@@ -15,7 +15,7 @@ use sim_tests::app::OpId;
 use sim_tests::kv::history::{Ending, History, revision_of};
 use sim_tests::rng;
 
-/// The random numbers of the simulation, as `usize`.
+/// Wraps the simulator's random generator, so that it takes and returns `usize`.
 pub struct Rng(rng::Rng);
 
 impl Rng {
@@ -33,7 +33,7 @@ impl Rng {
     }
 }
 
-/// The size of a random history, and how often its operations have an unusual end.
+/// The size of a random history, and how often it contains each special kind of operation.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub operations: usize,

@@ -148,7 +148,7 @@ pub enum TokenCommand {
         /// Allow only keys that start with PREFIX; can be given several times
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<String>,
-        /// The file
+        /// The file to which the token's digest is added
         #[arg(long, default_value = "tokens")]
         file: PathBuf,
     },
@@ -177,7 +177,7 @@ pub enum MemberCommand {
         /// Its address
         #[arg(value_name = "HOST:PORT")]
         address: String,
-        /// Keep it a read replica, which has no vote
+        /// Add it as a read replica, which never becomes a voter by itself
         #[arg(long)]
         learner: bool,
     },
@@ -215,7 +215,8 @@ pub struct RecoverArgs {
     /// The new directory [default: the most up-to-date DIR with `.recovered` appended]
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// Skip the running-member check for these addresses, because other programs now use them
+    /// Continue even if something answers at these addresses of old members, because other programs
+    /// now use them
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub ignore: Vec<String>,
     /// The encryption key of the old directories, which is also used for the new directory.

@@ -82,8 +82,8 @@ pub struct WatchArgs {
     /// End after this many changes
     #[arg(long, value_name = "N")]
     pub count: Option<u64>,
-    /// Run this command for each change, with KV_EVENT (put or delete), KV_KEY, KV_VALUE and
-    /// KV_REVISION
+    /// Run this command for each change, with the environment variables KV_EVENT (put or delete),
+    /// KV_KEY, KV_VALUE and KV_REVISION
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -150,14 +150,15 @@ Example:
 pub struct LockArgs {
     /// The name of the lock
     pub name: String,
-    /// Give up after this time instead of waiting for the lock
+    /// Wait at most this long for the lock
     #[arg(long, value_parser = parse_duration)]
     pub wait: Option<Duration>,
     /// How long the lock stays taken if this program is killed or cut off
     #[arg(long, default_value = "15s", value_parser = parse_duration)]
     pub ttl: Duration,
-    /// The command to run, with KV_LOCK (the name), KV_FENCE (higher for each new holder) and
-    /// KV_LOCK_KEY (a key that was created at revision KV_FENCE and exists while the lock is held)
+    /// The command to run. It gets the environment variables KV_LOCK (the name), KV_FENCE (a number
+    /// that is higher for each new holder) and KV_LOCK_KEY (a key that was created at revision
+    /// KV_FENCE and exists while the lock is held)
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

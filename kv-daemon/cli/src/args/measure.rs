@@ -17,17 +17,17 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..10_000_000_000))]
     pub keys: u64,
     /// Share of requests that are reads, from 0 to 1; the others are writes
-    #[arg(long, default_value_t = 0.0, value_parser = ratio)]
+    #[arg(long, default_value_t = 0.0, value_parser = parse_ratio)]
     pub read_ratio: f64,
     /// Duration in seconds
-    #[arg(long, default_value_t = 5.0, value_parser = positive)]
+    #[arg(long, default_value_t = 5.0, value_parser = parse_positive)]
     pub seconds: f64,
     /// Start this many requests per second, whether or not earlier ones are answered (open loop);
     /// latency counts from the planned start. Without --rate, each client sends its next request
     /// when the previous one is answered (closed loop)
-    #[arg(long, value_parser = positive)]
+    #[arg(long, value_parser = parse_positive)]
     pub rate: Option<f64>,
-    /// Do not write the keys before reading them
+    /// With --read-ratio: do not write all keys once before the measurement begins
     #[arg(long)]
     pub no_fill: bool,
     /// The same as --format json
@@ -92,14 +92,14 @@ pub enum Chart {
     Sizes,
 }
 
-fn ratio(text: &str) -> Result<f64, String> {
+fn parse_ratio(text: &str) -> Result<f64, String> {
     let number: Option<f64> = text.parse().ok();
     number
         .filter(|ratio| (0.0..=1.0).contains(ratio))
         .ok_or_else(|| "use a number from 0 to 1".to_owned())
 }
 
-fn positive(text: &str) -> Result<f64, String> {
+fn parse_positive(text: &str) -> Result<f64, String> {
     let number: Option<f64> = text.parse().ok();
     number
         .filter(|number| 0.0 < *number && *number <= 1e7)

@@ -183,7 +183,7 @@ pub struct ChangeOptions {
     pub follow: FollowOptions,
 }
 
-/// The options of the commands that follow moves.
+/// The options of the commands that wait for slots to move and show the progress.
 #[derive(Debug, Parser)]
 pub struct FollowOptions {
     /// Stop waiting, with exit code 8, if nothing has moved for this long
@@ -267,7 +267,7 @@ pub struct MemberSpec {
     pub urls: Vec<ServerUrl>,
 }
 
-/// A name with a weight or load factor, such as `a=2`.
+/// A name with a weight, such as `a=2`. The CARP draft calls the weight a load factor.
 #[derive(Clone, Debug)]
 pub struct WeightSpec {
     /// The name of the cluster.
@@ -279,7 +279,7 @@ pub struct WeightSpec {
 /// `kv carp draft`.
 #[derive(Debug, Subcommand)]
 pub enum DraftCommand {
-    /// Print the hashes of keys and members, and their combination
+    /// Print the hashes of keys and members, and the combined hash of each key with each member
     Hash {
         /// The keys
         #[arg(required = true)]
@@ -297,7 +297,7 @@ pub enum DraftCommand {
         #[arg(long = "member", value_name = "NAME[=LOAD]", required = true, value_parser = load_spec)]
         members: Vec<WeightSpec>,
     },
-    /// Print a Proxy Array Membership Table
+    /// Print the members in the draft's text format, the Proxy Array Membership Table
     Table {
         /// A member, named by host and port [default load factor: 1]
         #[arg(long = "member", value_name = "HOST:PORT[=LOAD]", required = true, value_parser = load_spec)]

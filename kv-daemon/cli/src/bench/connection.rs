@@ -2,8 +2,8 @@
 //!
 //! Requests bypass the client library, so that the benchmark measures the server and not the
 //! client. Each request is serialized once, and only the digits of its key are overwritten before
-//! each send. Only the necessary parts of an answer are parsed. There are no redirects: a server
-//! forwards a key that has moved.
+//! each send. Only the necessary parts of an answer are parsed. There are no redirects to follow:
+//! if a key has moved, the server forwards the request.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use kv_client::{Client, ServerUrl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The number of digits that follow the prefix of a key.
-const DIGITS: usize = 10;
+const KEY_DIGITS: usize = 10;
 
 /// The maximum length of an answer's head (the HTTP status line and headers).
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -38,7 +38,7 @@ pub struct Connection {
 
 /// The key with this number, which must be below 10^10.
 pub fn key(prefix: &str, number: u64) -> Vec<u8> {
-    let mut key = [prefix.as_bytes(), &[0; DIGITS]].concat();
+    let mut key = [prefix.as_bytes(), &[0; KEY_DIGITS]].concat();
     write_digits(number, &mut key[prefix.len()..]);
     key
 }
@@ -59,7 +59,7 @@ impl Request {
     fn new(start: String, server: &ServerUrl, query: &str, headers: &str, body: &[u8]) -> Request {
         let mut bytes = start.into_bytes();
         let digits_at = bytes.len();
-        bytes.extend_from_slice(&[b'0'; DIGITS]);
+        bytes.extend_from_slice(&[b'0'; KEY_DIGITS]);
         let host = server.authority();
         let rest = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
         bytes.extend_from_slice(rest.as_bytes());
@@ -69,7 +69,7 @@ impl Request {
 
     /// The bytes of the request for the key with this number.
     pub fn for_key(&mut self, number: u64) -> &[u8] {
-        let digits = self.digits_at..self.digits_at + DIGITS;
+        let digits = self.digits_at..self.digits_at + KEY_DIGITS;
         write_digits(number, &mut self.bytes[digits]);
         &self.bytes
     }
@@ -105,12 +105,13 @@ impl Connection {
             }
         }
         let is_problem = 400 <= head.status && head.status != 404;
-        let problem = if is_problem { problem(&self.buffer[head_length..]) } else { String::new() };
+        let problem =
+            if is_problem { problem_type(&self.buffer[head_length..]) } else { String::new() };
         Ok(Answer { status: head.status, problem })
     }
 }
 
-/// The parts of an answer's head that are needed.
+/// The parts of an answer's head that the benchmark needs.
 #[derive(Debug, PartialEq, Eq)]
 struct Head {
     status: u16,
@@ -119,13 +120,15 @@ struct Head {
 
 impl Head {
     fn parse(head: &[u8]) -> io::Result<Head> {
-        let status = head.get(9..12).and_then(number).ok_or_else(|| invalid("no HTTP status"))?;
+        let status =
+            head.get(9..12).and_then(parse_number).ok_or_else(|| invalid("no HTTP status"))?;
         let mut body_length = None;
         for line in head.split(|byte| *byte == b'\n').skip(1) {
             let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
             let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
             if name.eq_ignore_ascii_case(b"content-length") {
-                body_length = Some(number(value).ok_or_else(|| invalid("invalid Content-Length"))?);
+                body_length =
+                    Some(parse_number(value).ok_or_else(|| invalid("invalid Content-Length"))?);
             }
         }
         let has_no_body = status == 204 || status == 304;
@@ -150,13 +153,13 @@ fn head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
 }
 
 /// The `type` field of a JSON error body, without the prefix `urn:kv:`; empty if there is none.
-fn problem(body: &[u8]) -> String {
+fn problem_type(body: &[u8]) -> String {
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let r#type = parsed.as_ref().and_then(|problem| problem["type"].as_str());
     r#type.map_or_else(String::new, |text| text.trim_start_matches("urn:kv:").to_owned())
 }
 
-fn number(digits: &[u8]) -> Option<usize> {
+fn parse_number(digits: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_problem_has_the_name_that_the_server_gives() {
-        assert_eq!(problem(br#"{"type":"urn:kv:no-leader","status":503}"#), "no-leader");
-        assert_eq!(problem(b"<html>"), "");
+        assert_eq!(problem_type(br#"{"type":"urn:kv:no-leader","status":503}"#), "no-leader");
+        assert_eq!(problem_type(b"<html>"), "");
     }
 }

@@ -30,9 +30,9 @@ use crate::exit::{CliError, NO_SERVER};
 use crate::output::{self, Table, counted};
 use crate::session::Session;
 
-/// The minimum number of clients that write all keys before a benchmark with reads. Using many
-/// clients keeps this phase short.
-const FILL_CLIENTS: usize = 64;
+/// Before a benchmark with reads, every key is written once. At least this many clients do that,
+/// so that it does not take long.
+const FILL_CLIENTS_MIN: usize = 64;
 
 /// The keys of `kv bench` begin with this.
 const KEY_PREFIX: &str = "bench/";
@@ -41,7 +41,7 @@ const KEY_PREFIX: &str = "bench/";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often the shard map is fetched, so that requests follow slots that move.
-const MAP_INTERVAL: Duration = Duration::from_millis(500);
+const MAP_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     let targets = Arc::new(targets(session).await?);
@@ -49,7 +49,7 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     if 0.0 < args.read_ratio && !args.no_fill {
         let workload =
             workload_of(session, &args, &targets, Schedule::once_per_key(args.keys), 0.0);
-        let filled = run(session, workload, FILL_CLIENTS.max(clients)).await?;
+        let filled = run(session, workload, FILL_CLIENTS_MIN.max(clients)).await?;
         require_success(&filled.results)?;
         let (written, took) = (filled.results.writes.count(), short_duration(filled.took));
         session.note(match filled.results.failures() {
@@ -131,7 +131,8 @@ impl Run {
 
 /// Reads `/metrics` from the configured servers. Returns how many `/kv/{key}` requests they have
 /// answered so far, and the total time they spent on those requests, in seconds. Returns `None`
-/// if a server does not send its metrics, because sums over different servers cannot be compared.
+/// if any server does not send its metrics: the caller subtracts the results of two calls, so both
+/// must cover the same servers.
 async fn server_time(session: &Session) -> Option<(f64, f64)> {
     const METRIC: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
@@ -230,7 +231,7 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
 /// Gives the clients new targets whenever the shard map has changed.
 async fn follow_shard_map(session: &Session, workload: &Workload) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(MAP_INTERVAL).await;
+        tokio::time::sleep(MAP_REFRESH_INTERVAL).await;
         let known = workload.targets.borrow().epoch();
         if let Ok(Some(map)) = session.client.shard_map().await
             && known != Some(map.epoch())

@@ -32,7 +32,7 @@ enum Mode {
     Closed,
     Open(Open),
     /// One request for each key number below `count`, as fast as possible.
-    Count {
+    OncePerKey {
         next: AtomicU64,
         count: u64,
     },
@@ -42,7 +42,7 @@ struct Open {
     per_second: f64,
     /// One permit for each request that is due and not started.
     permits: Semaphore,
-    /// The number of requests that were due so far.
+    /// The number of requests that have become due so far.
     due: AtomicU64,
     /// The number of requests that were started so far.
     started: AtomicU64,
@@ -72,7 +72,7 @@ impl Schedule {
 
     /// One request for each key number below `count`, however long that takes.
     pub fn once_per_key(count: u64) -> Schedule {
-        Schedule::new(Duration::MAX, Mode::Count { next: AtomicU64::new(0), count })
+        Schedule::new(Duration::MAX, Mode::OncePerKey { next: AtomicU64::new(0), count })
     }
 
     fn new(length: Duration, mode: Mode) -> Schedule {
@@ -92,7 +92,7 @@ impl Schedule {
                 let number = open.started.fetch_add(1, Ordering::Relaxed);
                 Some(Start { begin: self.begin + open.due_time(number), key: None })
             }
-            Mode::Count { next, count } => {
+            Mode::OncePerKey { next, count } => {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 let is_over = self.is_stopped() || *count <= number;
                 (!is_over).then(|| Start { begin: Instant::now(), key: Some(number) })

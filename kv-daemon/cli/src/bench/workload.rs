@@ -169,7 +169,8 @@ impl ClusterConnection {
 
     /// Sends a request. Returns whether the key exists, or the kind of the error.
     async fn ask(&mut self, workload: &Workload, is_read: bool, key: u64) -> Result<bool, String> {
-        // Waiting for the end of a move is not a failure, but counts as latency.
+        // Retry while the key is moving to another cluster. The wait counts as latency, not as a
+        // failure.
         let exchange = async {
             loop {
                 match self.exchange(workload, is_read, key).await {

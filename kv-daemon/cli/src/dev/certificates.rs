@@ -29,9 +29,10 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let hosts = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).chain(args.hosts.clone());
     // A node also needs `ClientAuth`, because it is the TLS client when it connects to a peer.
     let uses = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    sign(dir, "node", hosts.collect(), uses, &authority(dir, "ca", "raft-kv nodes")?)?;
+    sign(dir, "node", hosts.collect(), uses, &load_or_create_ca(dir, "ca", "raft-kv nodes")?)?;
     let uses = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    sign(dir, "client", Vec::new(), uses, &authority(dir, "client-ca", "raft-kv clients")?)?;
+    let client_ca = load_or_create_ca(dir, "client-ca", "raft-kv clients")?;
+    sign(dir, "client", Vec::new(), uses, &client_ca)?;
 
     // The settings of a node, for `--env-file`. A node presents the same certificate to clients and
     // to peers.
@@ -55,7 +56,7 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
 }
 
 /// Loads the CA whose key is in `{file}-key.pem`. Creates the CA if that file is missing.
-fn authority(
+fn load_or_create_ca(
     dir: &Path,
     file: &str,
     common_name: &str,

@@ -20,8 +20,8 @@ pub async fn down(session: &Session, dir: &Path) -> Result<(), CliError> {
         return Ok(());
     };
     let names: Vec<String> = state.running().iter().map(|(name, _)| (*name).to_owned()).collect();
-    // The `kv dev up` that started the nodes also stops them. If it is gone, the nodes are stopped
-    // directly.
+    // Signal the `kv dev up` process, which then stops its nodes. If that process is gone, signal
+    // the nodes directly.
     match state.supervisor.as_ref().filter(|supervisor| supervisor.is_running()) {
         Some(supervisor) => supervisor.terminate(),
         None => state.running().iter().for_each(|(_, process)| process.terminate()),

@@ -13,7 +13,7 @@ use crate::exit::CliError;
 /// The first port to try. By default, `kv` sends its requests to this port.
 const FIRST_PORT: u16 = 8001;
 
-/// If one of the ports is taken, the next attempt starts this much higher.
+/// If a port in the range that is tried is taken, the next range starts this much higher.
 const PORT_STEP: u16 = 10;
 const ATTEMPTS_MAX: u16 = 100;
 

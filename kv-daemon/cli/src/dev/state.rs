@@ -18,7 +18,7 @@ const FILE: &str = "dev.json";
 pub struct State {
     /// The clusters and their ports. They are kept when the clusters are stopped.
     pub layout: Layout,
-    /// The `kv dev up` that started the nodes.
+    /// The `kv dev up` process that started the nodes.
     pub supervisor: Option<Process>,
     /// The processes of the nodes, by name.
     pub nodes: BTreeMap<String, Process>,

@@ -16,6 +16,7 @@ use crate::serve::STOP_AT_EOF;
 /// How long nodes may take to stop before they are killed. A normal shutdown takes at most 5 s.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often to check whether processes have become ready or have ended.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The log of all nodes: a file, and optionally the terminal.

@@ -81,7 +81,8 @@ pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
             }
         }
     }
-    // The line is drawn over the bars. Neighbors with the same share get one common line.
+    // Draw the line of the expected count over the bars. Neighboring members with the same expected
+    // count share one line.
     let mut from = 0;
     for at in 1..=members.len() {
         if at == members.len() || expected(at) != expected(from) {
@@ -104,9 +105,9 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
     let mut by_map = by_draft.clone();
     for number in 0..keys {
         let key = family.key(number);
-        let ending = key_hash(&key) as usize % (SIDE * SIDE);
-        by_draft[ending][placement.owner_by_draft(&key)] += 1;
-        by_map[ending][placement.owner_by_map(&key)] += 1;
+        let low_bits = key_hash(&key) as usize % (SIDE * SIDE);
+        by_draft[low_bits][placement.owner_by_draft(&key)] += 1;
+        by_map[low_bits][placement.owner_by_map(&key)] += 1;
     }
     let title = "Which cluster owns a key, by the last ten bits of its hash";
     let mut svg = Svg::new(WIDTH, 500.0, title);
@@ -121,7 +122,7 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
     let text = "The color shows which cluster owns most of these keys: the stronger, the larger its share.";
     let repeated = if COLORS < members { " Colors repeat after eight clusters." } else { "" };
     svg.text("soft", Anchor::Start, 40.0, 66.0, format!("{text}{repeated}"));
-    for (left, class, name, endings) in [
+    for (left, class, name, counts_by_bits) in [
         (40.0, "a", "CARP draft, 1998", by_draft),
         (WIDTH - 40.0 - SIDE as f64 * CELL, "b", "shard map", by_map),
     ] {
@@ -129,7 +130,7 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
         let (mut main_owner_keys, mut all) = (0, 0);
         // Squares of the same color and opacity are drawn together, which keeps the file small.
         let mut squares: BTreeMap<(usize, u64), Vec<(f64, f64)>> = BTreeMap::new();
-        for (at, owners) in endings.iter().enumerate() {
+        for (at, owners) in counts_by_bits.iter().enumerate() {
             let total: u64 = owners.iter().sum();
             let most = owners.iter().copied().max().unwrap_or(0);
             (main_owner_keys, all) = (main_owner_keys + most, all + total);

@@ -38,7 +38,7 @@ pub fn distribution(session: &Session, args: &DistributionArgs) -> Result<(), Cl
         let svg = match args.chart {
             Chart::Bars => charts::bars(&placement, &counts[0]),
             Chart::Bits => charts::owners_by_hash_bits(&placement, families[0], args.keys),
-            Chart::Sizes => charts::sizes(&loads_by_size(&families, args.keys)?, args.keys),
+            Chart::Sizes => charts::sizes(&loads_by_member_count(&families, args.keys)?, args.keys),
         };
         fs::write(path, &svg).map_err(|error| CliError::file(path, error))?;
         session.note(format!("the chart is in {}", path.display()));
@@ -57,7 +57,7 @@ pub fn distribution(session: &Session, args: &DistributionArgs) -> Result<(), Cl
     Ok(())
 }
 
-/// Three ways to place keys on the same members.
+/// Three ways to place keys on the same members: the shard map, the draft, and a hash ring.
 pub struct Placement {
     map: ShardMap,
     draft: ProxyArray,
@@ -68,12 +68,12 @@ pub struct Placement {
     owners: Vec<usize>,
 }
 
-/// The number of keys of one family that each member gets.
+/// How many keys of one family each member gets under each placement method (`by_*`), and how even
+/// these counts are (`*_spread`).
 pub struct KeyCounts {
     family: KeyFamily,
     keys: u32,
     by_draft: Vec<u64>,
-    /// By the shard map.
     by_map: Vec<u64>,
     by_ring: Vec<u64>,
     draft_spread: Spread,
@@ -166,7 +166,10 @@ struct LoadByMemberCount {
     map: f64,
 }
 
-fn loads_by_size(families: &[KeyFamily], keys: u32) -> Result<Vec<LoadByMemberCount>, CliError> {
+fn loads_by_member_count(
+    families: &[KeyFamily],
+    keys: u32,
+) -> Result<Vec<LoadByMemberCount>, CliError> {
     const SIZES: [usize; 10] = [3, 4, 6, 8, 12, 16, 24, 32, 48, 64];
     let load_of = |members: usize| {
         let map = map_of_weights(&vec![1; members])?;

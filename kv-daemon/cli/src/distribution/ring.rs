@@ -1,5 +1,6 @@
-//! Consistent hashing, for comparison. Each member has many points on a ring of hashes, and a key
-//! belongs to the member with the next point. Many memcached clients work like this (ketama).
+//! Consistent hashing, to compare its key distribution with that of the shard map. Each member has
+//! many points on a ring of hashes, and a key belongs to the member whose point comes next after
+//! the key's hash. Many memcached clients work like this (ketama).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -25,7 +25,7 @@ pub async fn members(
     let change = super::change_of(command)?;
     let plan = session.client.plan_change(&change).await?;
     let make = async || Ok(session.client.change_shard_map(&MapChange::Members(change)).await?);
-    carry_out(session, options, &plan, None, make).await
+    confirm_and_apply(session, options, &plan, None, make).await
 }
 
 /// `kv carp forget`.
@@ -44,7 +44,7 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     let warning = format!("the keys in the {lost} of {id} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
     let make = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
-    carry_out(session, &args.options, &plan, Some(warning), make).await
+    confirm_and_apply(session, &args.options, &plan, Some(warning), make).await
 }
 
 /// `kv carp cancel`.
@@ -56,7 +56,7 @@ pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), Cl
     let warning = format!("the planned moves of {staying} will be cancelled");
     let plan = PlannedChange::between(Some(&before), &after);
     let make = async || Ok(session.client.change_shard_map(&MapChange::Cancel).await?);
-    carry_out(session, options, &plan, Some(warning), make).await
+    confirm_and_apply(session, options, &plan, Some(warning), make).await
 }
 
 /// `kv carp apply`.
@@ -74,7 +74,7 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
         Ok(installed)
     };
     let plan = PlannedChange::between(before.as_ref(), &after);
-    carry_out(session, &args.options, &plan, None, make).await
+    confirm_and_apply(session, &args.options, &plan, None, make).await
 }
 
 /// `kv carp pause`.
@@ -98,6 +98,7 @@ pub async fn limit(session: &Session, bytes_per_s: u64) -> Result<(), CliError> 
     set_pace(session, &MapChange::Limit(bytes_per_s), &done).await
 }
 
+/// Pauses, resumes or throttles the moves, then prints the message `done`.
 async fn set_pace(session: &Session, change: &MapChange, done: &str) -> Result<(), CliError> {
     let InstalledMap { epoch, changed } = session.client.change_shard_map(change).await?;
     if session.format == Format::Json {
@@ -109,7 +110,7 @@ async fn set_pace(session: &Session, change: &MapChange, done: &str) -> Result<(
 
 /// Shows the plan and the warning, asks for confirmation, calls `make` to make the change, and
 /// follows the moves.
-async fn carry_out(
+async fn confirm_and_apply(
     session: &Session,
     options: &ChangeOptions,
     plan: &PlannedChange,

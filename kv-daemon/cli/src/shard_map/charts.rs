@@ -1,4 +1,5 @@
-//! The charts of `kv carp show` and `kv carp plan`: who owns each slot, and who gives to whom.
+//! The charts of `kv carp show` and `kv carp plan`: who owns each slot, and how many slots move
+//! between which members.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use kv_client::json::shard_map::PlannedChange;
 use crate::svg::{Anchor, COLORS, Svg, WIDTH, grouped};
 
 /// One square for each slot, in the color of its owner. A slot that still has to move has a stripe
-/// in the color of its target.
+/// in the color of its future owner.
 pub fn slots(map: &ShardMap) -> String {
     const LEFT: f64 = 40.0;
     const TOP: f64 = 70.0;
@@ -73,7 +74,7 @@ pub fn flow(plan: &PlannedChange) -> String {
     svg.text("soft", Anchor::Start, RIGHT, TOP - 14.0, "after");
     let height_of = |slots: usize| HEIGHT * slots as f64 / plan.slots as f64;
 
-    // Where the next band begins at each member's left and right bar.
+    // For each member's left and right bar: the y coordinate at which the next band attaches.
     let (mut lefts, mut rights) = (Vec::new(), Vec::new());
     for (tops, is_left) in [(&mut lefts, true), (&mut rights, false)] {
         let mut y = TOP;

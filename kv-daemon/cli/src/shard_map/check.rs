@@ -1,7 +1,7 @@
-//! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps. Exit
-//! code 8 if they differ or if a node does not answer. While slots move, the map changes all the
-//! time, so an older map is accepted if it has the same plan: the same members, and the same final
-//! owner for each slot.
+//! `kv carp check`: asks every node of every cluster for its shard map, and compares the maps.
+//! Exits with code 8 if they differ or if a node does not answer. While slots move, the map changes
+//! all the time, so an older map is accepted if it has the same plan: the same members, and the
+//! same final owner for each slot.
 
 use carp::ShardMap;
 use futures_util::future::join_all;
@@ -70,7 +70,8 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     ))
 }
 
-/// Whether slots are moving, and both maps have the same members and targets.
+/// Whether slots are moving, and both maps have the same members and the same final owner for each
+/// slot.
 fn has_same_plan(copy: &ShardMap, newest: &ShardMap) -> bool {
     newest.slots_left() != 0
         && copy.members() == newest.members()

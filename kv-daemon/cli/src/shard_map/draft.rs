@@ -1,6 +1,6 @@
 //! `kv carp draft`: hashes, routes and tables as defined by the 1998 Internet-Draft of CARP (Cache
-//! Array Routing Protocol), for comparison. Needs no server. This store does not place its keys by
-//! the draft; `docs/carp.md` says why.
+//! Array Routing Protocol), for comparison. Needs no server. This store does not use the draft's
+//! algorithm to place its keys; `docs/carp.md` says why.
 
 use std::io::Write;
 

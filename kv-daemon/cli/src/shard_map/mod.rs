@@ -1,5 +1,5 @@
 //! `kv carp`: the commands for the shard map, which assigns slots (groups of keys) to members
-//! (clusters). Only the commands in `change` alter a map that is in use.
+//! (clusters). Only the commands in the module `change` alter a map that is in use.
 
 mod change;
 mod charts;
@@ -68,12 +68,12 @@ async fn load(session: &Session, file: Option<&Path>) -> Result<ShardMap, CliErr
 }
 
 /// Reads a shard map from a file; `-` is standard input. If the file lists only members, this
-/// function assigns the slots, moving as few as possible compared with the current map `in_force`.
-pub fn read_file(path: &Path, in_force: Option<&ShardMap>) -> Result<ShardMap, CliError> {
+/// function assigns the slots, moving as few as possible compared with `current_map`.
+pub fn read_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap, CliError> {
     let file = if path.as_os_str() == "-" { Path::new("/dev/stdin") } else { path };
     let text = std::fs::read(file).map_err(|error| CliError::file(path, error))?;
-    let map = match in_force {
-        Some(in_force) => in_force.update_from_json(&text),
+    let map = match current_map {
+        Some(current_map) => current_map.update_from_json(&text),
         None => ShardMap::create_from_json(&text),
     };
     map.map_err(|error| CliError::file(path, error))
@@ -86,7 +86,7 @@ fn write_file(session: &Session, what: &str, path: &Path, text: &str) -> Result<
     Ok(())
 }
 
-/// For each slot the index of its owner in `names`; `None` if some owner is not in `names`.
+/// Maps each slot to its owner's index in `names`; `None` if some owner is not in `names`.
 pub fn slot_owners(map: &ShardMap, names: &[&str]) -> Option<Vec<usize>> {
     let index = |slot| {
         let owner = map.owner(slot)?.id.as_str();

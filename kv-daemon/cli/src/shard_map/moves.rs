@@ -1,5 +1,5 @@
 //! `kv carp moves`: shows the progress of slot moves, either once or until all moves are done. It
-//! only observes: the clusters move the slots whether or not anybody follows them.
+//! only observes: the clusters move the slots whether or not anybody is watching.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -22,10 +22,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a progress line is printed if there is no terminal to show a progress bar.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const MOVES_GO_ON: &str = "the clusters go on by themselves unless the moves are paused; see \
+const MOVES_HINT: &str = "the clusters go on by themselves unless the moves are paused; see \
     kv carp moves --watch, kv carp pause, kv carp resume and kv carp cancel";
 
-/// Exit code 8 if a cluster does not answer or reports a problem.
+/// `kv carp moves`. Exits with code 8 if a cluster does not answer or reports a problem.
 pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> {
     let progress = match args.watch {
         true => follow(session, 0, args.follow.stall_timeout).await?,
@@ -63,7 +63,7 @@ pub async fn follow(
     let result = tokio::select! {
         result = poll_until_finished(session, epoch, stall_timeout) => result,
         _ = interrupt.recv() => {
-            Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_GO_ON}")))
+            Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_HINT}")))
         }
     };
     session.show_progress("");
@@ -76,7 +76,7 @@ async fn poll_until_finished(
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
     let (begin, mut meter) = (Instant::now(), Meter::default());
-    let (mut shown_problems, mut log_at) = (BTreeSet::new(), Duration::ZERO);
+    let (mut shown_problems, mut next_log_at) = (BTreeSet::new(), Duration::ZERO);
     loop {
         let answer = session.client.moves().await;
         let now = begin.elapsed();
@@ -88,7 +88,7 @@ async fn poll_until_finished(
             }
             Ok(progress) => {
                 meter.add(now, &progress);
-                if progress.is_finished() && serve_their_slots(session, &progress).await {
+                if progress.is_finished() && slot_counts_match_map(session, &progress).await {
                     session.show_progress("");
                     let (epoch, moved) = (progress.epoch, meter.total(now));
                     session.note(format!("{moved}epoch {epoch} is in force in every cluster"));
@@ -108,14 +108,14 @@ async fn poll_until_finished(
         shown_problems = problems;
         if session.shows_progress() {
             session.show_progress(&meter.line());
-        } else if log_at <= now {
+        } else if next_log_at <= now {
             session.note(meter.line());
-            log_at = now + LOG_INTERVAL;
+            next_log_at = now + LOG_INTERVAL;
         }
         if stall_timeout < now - meter.advanced_at() {
             let reasons: String = shown_problems.iter().map(|it| format!("{it}; ")).collect();
             let paused = if meter.is_paused() { "moves are paused; " } else { "" };
-            let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_GO_ON}");
+            let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_HINT}");
             return Err(CliError::new(UNHEALTHY, what));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -123,9 +123,9 @@ async fn poll_until_finished(
 }
 
 /// Whether each cluster serves as many slots as the map says. The counts can differ after a
-/// cancellation: slots that moved just before it still have to move back. They do so once the map
-/// shows their new owner.
-async fn serve_their_slots(session: &Session, progress: &MovesProgress) -> bool {
+/// cancellation: slots that moved just before the cancellation still have to move back. They start
+/// to move back only after the map has recorded their first move.
+async fn slot_counts_match_map(session: &Session, progress: &MovesProgress) -> bool {
     let Ok(Some(map)) = session.client.shard_map().await else { return false };
     let serves = |(member, slots): (&carp::Member, usize)| {
         progress.reports().any(|it| it.id == member.id && it.slots_serving == slots)

@@ -30,7 +30,7 @@ pub fn show(session: &Session, plan: &PlannedChange) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Asks for confirmation. Without a terminal there is nobody to ask, and the answer is yes.
+/// Asks for confirmation. Without a terminal there is nobody to ask, so this returns `true`.
 pub fn is_confirmed(question: &str) -> Result<bool, CliError> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(true);

@@ -7,16 +7,16 @@ use std::time::Duration;
 use carp::MemberId;
 use kv_client::json::shard_map::MovesProgress;
 
-/// The rate is the average over about this time.
+/// The transfer rate is averaged over roughly this period.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// The length of the bar in characters. The whole line fits into 80 columns.
 const BAR_LENGTH: usize = 20;
 
-/// What has been observed so far. Times count from the start of the observation.
+/// Collects progress reports. All times are measured from when the command began to poll.
 #[derive(Default)]
 pub struct Meter {
-    /// The reports within [`WINDOW`], and the last one before it.
+    /// The reports of the last [`WINDOW`], plus the newest report that is older.
     samples: VecDeque<Sample>,
     /// The baseline for estimating the time left: the first report of the current plan or, after a
     /// pause, the last report during that pause.
@@ -24,7 +24,7 @@ pub struct Meter {
     slots_planned: usize,
     is_paused: bool,
     /// The last counter of imported bytes that each cluster has reported.
-    counters: BTreeMap<MemberId, u64>,
+    imported: BTreeMap<MemberId, u64>,
     advanced_at: Duration,
 }
 
@@ -32,18 +32,18 @@ pub struct Meter {
 struct Sample {
     time: Duration,
     slots_left: usize,
-    /// The bytes copied since the start of the observation.
+    /// The bytes copied since the first report.
     bytes: u64,
 }
 
 impl Meter {
-    /// Takes the next report.
+    /// Records a report that arrived at `time`.
     pub fn add(&mut self, time: Duration, progress: &MovesProgress) {
         let last = self.samples.back().copied();
         // Counters are compared per cluster, because any cluster may be missing from a report.
         let mut bytes = last.map_or(0, |last| last.bytes);
         for report in progress.reports() {
-            let counter = self.counters.entry(report.id.clone()).or_insert(report.imported_bytes);
+            let counter = self.imported.entry(report.id.clone()).or_insert(report.imported_bytes);
             bytes += report.imported_bytes.saturating_sub(*counter);
             *counter = report.imported_bytes.max(*counter);
         }
@@ -87,7 +87,7 @@ impl Meter {
             return line;
         }
         let rate = (last.bytes - first.bytes) as f64 / (last.time - first.time).as_secs_f64();
-        let line = format!("{line}, {}/s", size(rate));
+        let line = format!("{line}, {}/s", format_bytes(rate));
         // Slots arrive in groups, so with a low speed limit none may have arrived within the
         // window. In that case, estimate from `start`.
         let since = [first, &self.start]
@@ -95,24 +95,25 @@ impl Meter {
             .find(|since| self.start.time <= since.time && last.slots_left < since.slots_left);
         let Some(since) = since else { return line };
         let per_slot = (last.time - since.time) / (since.slots_left - last.slots_left) as u32;
-        format!("{line}, {} left", rounded(per_slot * last.slots_left as u32))
+        format!("{line}, {} left", format_duration(per_slot * last.slots_left as u32))
     }
 
-    /// The beginning of the sentence that reports success; empty if no slot was seen to move.
+    /// The first part of the success message: how much was moved, and how long it took. It is empty
+    /// if no slot was seen to move.
     pub fn total(&self, time: Duration) -> String {
         match (self.start.slots_left, self.samples.back()) {
             (1.., Some(last)) => format!(
                 "{} slots have moved ({} copied in {}); ",
                 self.slots_planned,
-                size(last.bytes as f64),
-                rounded(time)
+                format_bytes(last.bytes as f64),
+                format_duration(time)
             ),
             _ => String::new(),
         }
     }
 }
 
-fn size(bytes: f64) -> String {
+fn format_bytes(bytes: f64) -> String {
     match bytes / 1024.0 {
         kib @ ..1024.0 => format!("{kib:.1} KiB"),
         kib @ ..1_048_576.0 => format!("{:.1} MiB", kib / 1024.0),
@@ -120,7 +121,7 @@ fn size(bytes: f64) -> String {
     }
 }
 
-fn rounded(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs_f64().ceil() as u64 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),

@@ -25,7 +25,7 @@ use kv_proto::{
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Expiry, ReadLevel, Record};
 
-/// The pause after all servers were tried.
+/// The pause before the next round, once all servers have failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn put(
@@ -73,10 +73,10 @@ pub async fn delete(
 }
 
 pub async fn delete_prefix(client: &Client, prefix: &[u8]) -> Result<Deleted, Error> {
-    // Do not apply `bound` to the start: an empty prefix must stay empty, so that the server
+    // Do not apply `encode_bound` to the start: an empty prefix must stay empty, so that the server
     // refuses it instead of deleting every key.
     let KeyRange { start: key, end } = KeyRange::with_prefix(prefix);
-    let request = DeleteRangeRequest { key, range_end: bound(end), prev_kv: false };
+    let request = DeleteRangeRequest { key, range_end: encode_bound(end), prev_kv: false };
     call(client, "KV/DeleteRange", &request, Access::Write).await.map(deleted)
 }
 
@@ -97,8 +97,8 @@ pub async fn list(
     }
     let order = if options.reverse { SortOrder::Descend } else { SortOrder::None };
     let request = RangeRequest {
-        key: bound(range.start),
-        range_end: bound(range.end),
+        key: encode_bound(range.start),
+        range_end: encode_bound(range.end),
         limit: limit.into(),
         revision: revision.unwrap_or(0) as i64,
         sort_order: order.into(),
@@ -164,8 +164,8 @@ async fn call<R: Message>(
     let mut why = "no connection in time".to_owned();
     loop {
         for server in &client.settings().servers {
-            let give_up = deadline.min(Instant::now() + time_per_server);
-            let stream = match timeout_at(give_up, open(client, server, method)).await {
+            let attempt_deadline = deadline.min(Instant::now() + time_per_server);
+            let stream = match timeout_at(attempt_deadline, open(client, server, method)).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
                     why = format!("{server}: {error}");
@@ -173,8 +173,8 @@ async fn call<R: Message>(
                 }
                 Err(_) => continue,
             };
-            let give_up = if access == Access::Read { give_up } else { deadline };
-            let result = match timeout_at(give_up, stream.exchange(request)).await {
+            let attempt_deadline = if access == Access::Read { attempt_deadline } else { deadline };
+            let result = match timeout_at(attempt_deadline, stream.exchange(request)).await {
                 Ok(result) => result.map_err(|status| error_of(status, access)),
                 Err(_) => {
                     client.inner.channels.lock().await.remove(server);
@@ -235,7 +235,7 @@ fn is_serializable(level: ReadLevel) -> bool {
 }
 
 /// Encodes a range bound. In etcd's API, a single zero byte means "unbounded".
-fn bound(key: Bytes) -> Bytes {
+fn encode_bound(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }
 

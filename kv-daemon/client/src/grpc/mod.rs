@@ -41,6 +41,7 @@ pub struct Channel {
 #[derive(Debug)]
 pub struct Streaming {
     requests: SendStream<Bytes>,
+    /// Resolves when the response headers arrive.
     head: ResponseFuture,
     /// `None` until the headers have arrived.
     responses: Option<RecvStream>,
@@ -102,8 +103,8 @@ impl Channel {
         let request = Request::post(format!("{}/etcdserverpb.{method}", self.server)).body(());
         let mut request = request.map_err(Status::invalid)?;
         request.headers_mut().clone_from(&self.metadata);
-        let mut sender = self.sender.clone().ready().await.map_err(broken)?;
-        let (head, requests) = sender.send_request(request, false).map_err(broken)?;
+        let mut sender = self.sender.clone().ready().await.map_err(connection_error)?;
+        let (head, requests) = sender.send_request(request, false).map_err(connection_error)?;
         Ok(Streaming { requests, head, responses: None, buffer: BytesMut::new() })
     }
 }
@@ -114,7 +115,7 @@ impl Streaming {
         self.send_bytes(Encoding::Grpc.encode(request).into(), false);
     }
 
-    /// Sends requests that are already encoded.
+    /// Sends requests that are already encoded. `are_last` closes the request stream after them.
     pub fn send_bytes(&mut self, frames: Bytes, are_last: bool) {
         let _ = self.requests.send_data(frames, are_last);
     }
@@ -127,7 +128,7 @@ impl Streaming {
         let responses = match &mut self.responses {
             Some(responses) => responses,
             none => {
-                let (head, body) = (&mut self.head).await.map_err(broken)?.into_parts();
+                let (head, body) = (&mut self.head).await.map_err(connection_error)?.into_parts();
                 let responses = none.insert(body);
                 if head.headers.contains_key(&STATUS) {
                     return read_status(&head.headers).map(|()| None);
@@ -140,11 +141,11 @@ impl Streaming {
                 let response = Encoding::Grpc.decode(message);
                 return response.map(Some).map_err(|why| Status::new(Code::Internal, why.message));
             }
-            let Some(chunk) = responses.data().await.transpose().map_err(broken)? else {
-                let trailers = responses.trailers().await.map_err(broken)?;
+            let Some(chunk) = responses.data().await.transpose().map_err(connection_error)? else {
+                let trailers = responses.trailers().await.map_err(connection_error)?;
                 return read_status(&trailers.unwrap_or_default()).map(|()| None);
             };
-            responses.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+            responses.flow_control().release_capacity(chunk.len()).map_err(connection_error)?;
             self.buffer.extend_from_slice(&chunk);
         }
     }
@@ -159,7 +160,7 @@ impl Streaming {
     }
 }
 
-fn broken(error: h2::Error) -> Status {
+fn connection_error(error: h2::Error) -> Status {
     Status::new(Code::Unavailable, error.to_string())
 }
 

@@ -17,7 +17,7 @@ pub struct GrantRequest {
     pub id: u64,
 }
 
-/// A lease as it is sent. Each key is `{"key":...}` or `{"key_b64":...}`.
+/// The JSON form of a lease in a response. Each key is `{"key":...}` or `{"key_b64":...}`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LeaseJson {
     id: u64,

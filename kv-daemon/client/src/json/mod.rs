@@ -1,8 +1,8 @@
 //! The JSON that servers and clients exchange: keys with their records, pages of a list, and
 //! transactions. Server and client use the same code, so that each format is defined once.
 //!
-//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`. Values can
-//! also be written in base64 throughout: see [`ValueEncoding`].
+//! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
+//! Alternatively, all values can be base64: see [`ValueEncoding`].
 
 pub mod lease;
 pub mod members;
@@ -178,7 +178,7 @@ pub fn decode_cursor(cursor: &[u8]) -> Option<Bytes> {
     (1..=KEY_BYTES_MAX).contains(&key.len()).then(|| key.into())
 }
 
-/// An [`ItemJson`] that was received.
+/// The deserialized form of an [`ItemJson`].
 #[derive(Debug, Deserialize)]
 pub(crate) struct ReceivedItem {
     key: Option<String>,
@@ -243,7 +243,7 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
     Some(Event { id, key, record: None, previous })
 }
 
-/// A [`PageJson`] that was received.
+/// The deserialized form of a [`PageJson`].
 #[derive(Debug, Deserialize)]
 pub(crate) struct ReceivedPage {
     #[serde(default)]

@@ -18,7 +18,7 @@ pub struct PlannedChange {
     pub moved: usize,
     /// The members, including one that the change removes.
     pub members: Vec<MemberComparison>,
-    /// Which member gives slots to which.
+    /// How many slots move, for each pair of source and destination.
     pub moves: Vec<PlannedMove>,
 }
 
@@ -42,7 +42,7 @@ pub struct MovesProgress {
     pub paused: bool,
     /// How many bytes each cluster may send in a second; 0 for no limit.
     pub limit_bytes_per_s: u64,
-    /// The number of slots that the last change moves in total.
+    /// The total number of slots that the latest change of the map has to move.
     pub slots_planned: usize,
     /// The number of slots that still have to move.
     pub slots_left: usize,
@@ -67,7 +67,8 @@ pub enum ClusterProgress {
     },
 }
 
-/// The slots and imports of one member.
+/// What one member (a cluster) reports about its slots and about the keys it has copied from other
+/// clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterReport {
     /// Its name.
@@ -84,7 +85,8 @@ pub struct ClusterReport {
     pub imported_bytes: u64,
     /// The move to this cluster that is in progress.
     pub import: Option<OpenImport>,
-    /// Why its last move failed. Set only while it is still waiting for slots.
+    /// Why the last move to this cluster failed. Set only while the cluster is still waiting for
+    /// slots.
     pub problem: Option<String>,
 }
 

@@ -42,8 +42,8 @@ pub fn parse_with(json: &[u8], encoding: ValueEncoding) -> Result<Command, Strin
     command.map_err(|error| error.to_string())
 }
 
-/// `BASE64` says whether `value` is base64. It is a const generic because a derived `Deserialize`
-/// cannot be given an argument.
+/// The top-level fields of a transaction. `BASE64` says whether the `value` fields inside it are
+/// base64. It is a const generic because a derived `Deserialize` cannot be given an argument.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TransactionFields<const BASE64: bool> {
@@ -107,8 +107,8 @@ impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
     }
 }
 
-/// The fields of all operations and compares. Each `into_*` method takes the fields that it uses,
-/// and `finish` rejects any that remain.
+/// Every field that an operation or a compare (a condition of the transaction) can have. Each
+/// `into_*` method takes the fields that it uses, and `finish` rejects any that remain.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Fields<'a> {
@@ -410,7 +410,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
     }
 }
 
-/// A transaction as JSON, as [`parse`] reads it.
+/// Converts a transaction to the JSON that [`parse`] reads.
 ///
 /// `None` if the transaction uses something that the JSON format cannot express:
 /// `Test::RevisionAmong`, `Test::RevisionNotAmong`, `Operation::Query` or `Operation::Rewrite`.

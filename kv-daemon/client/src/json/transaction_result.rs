@@ -1,5 +1,5 @@
-//! The result of a transaction as JSON. It has one result for each operation that was executed,
-//! named after the operation:
+//! The result of a transaction as JSON. `results` has one object for each executed operation, keyed
+//! by the operation's name:
 //!
 //! ```json
 //! {"succeeded": true, "revision": 7, "results": [{"put": {"created": true, "version": 1}}, ...]}
@@ -65,8 +65,8 @@ impl Serialize for ResultList<'_> {
                 }
                 OperationResult::Transaction { succeeded, results } => {
                     // Do not trust the count or the depth: the results may come from another node.
-                    let own = if depth == 1 { 0 } else { left.len().min(*results as usize) };
-                    let (inside, rest) = left.split_at(own);
+                    let nested_count = if depth == 1 { 0 } else { left.len().min(*results as usize) };
+                    let (inside, rest) = left.split_at(nested_count);
                     left = rest;
                     list.serialize_element(&Named(
                         "transaction",

@@ -119,7 +119,8 @@ mod tests {
         }
     }
 
-    /// Regression: a watch used to reconnect for ever, and to receive the same event each time.
+    /// Regression: a watch used to reconnect forever, and received the same oversized event each
+    /// time.
     #[test]
     fn an_event_that_is_too_large_ends_the_watch() {
         // These zeros are never read, so they take no real memory.

@@ -1,8 +1,9 @@
 //! Follows the changes of keys. A watch survives restarts and changes of the leader: it reconnects
 //! to any server of the cluster and continues after the last event that it has received.
 //!
-//! It also survives moves of slots. A watch of one key or one `{tag}` continues at the new owner. A
-//! watch of a range has a connection to each cluster, and opens one to each cluster that is added.
+//! It also survives when slots (groups of keys) move to another cluster. A watch of one key, or of
+//! keys with the same hash tag `{tag}`, continues at the new owner. A watch of a range has a
+//! connection to each cluster, and opens one to each cluster that is added.
 
 mod messages;
 
@@ -67,11 +68,11 @@ impl Client {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let routes = &self.inner.routes;
-        let watch = |servers, part| ClusterWatch {
+        let watch = |servers, scope| ClusterWatch {
             client: self.clone(),
             options: options.clone(),
             servers,
-            part,
+            scope,
             resume_after: options.from.map(|first| id_before(first).to_string()),
             has_received: false,
             leaving: Leaving::default(),
@@ -79,7 +80,7 @@ impl Client {
         };
         if let Some(key) = routing_key(&options.range) {
             self.is_sharded().await;
-            watch(routes.route(key).servers, Part::Slot { slot_epoch: 0 }).spawn();
+            watch(routes.route(key).servers, Scope::Slot { slot_epoch: 0 }).spawn();
             return Watcher { events };
         }
         // Fetch the current members first. A member that is discovered later is treated as newly
@@ -87,8 +88,8 @@ impl Client {
         let deadline = Instant::now() + self.settings().timeout;
         let knows_members =
             self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
-        let part = Part::Range { cluster: None, knows_members, watched: Watched::default() };
-        let first = watch(routes.all_servers(), part);
+        let scope = Scope::Range { cluster: None, knows_members, watched: WatchedClusters::default() };
+        let first = watch(routes.all_servers(), scope);
         match routes.members().as_slice() {
             [] => first.spawn(),
             members => first.watch_members(members, first.resume_after.as_deref()),
@@ -116,7 +117,7 @@ struct ClusterWatch {
     client: Client,
     options: WatchOptions,
     servers: Arc<Servers>,
-    part: Part,
+    scope: Scope,
     /// The position to resume after (`Last-Event-ID`): the last id received or, before the first
     /// event, the position just before the start of the watch.
     resume_after: Option<String>,
@@ -127,10 +128,11 @@ struct ClusterWatch {
 }
 
 /// Which keys a [`ClusterWatch`] follows.
-enum Part {
+enum Scope {
     /// The keys of one slot, wherever that slot is.
     Slot {
-        /// The slot epoch of the last redirect that was followed; 0 before the first one.
+        /// The slot's epoch (its ownership version) in the last redirect that was followed; 0
+        /// before the first redirect.
         slot_epoch: u32,
     },
     /// The keys of a range that one cluster has.
@@ -139,7 +141,7 @@ enum Part {
         cluster: Option<MemberId>,
         /// False until a server has said whether there is a shard map.
         knows_members: bool,
-        watched: Watched,
+        watched: WatchedClusters,
     },
 }
 
@@ -148,16 +150,16 @@ enum Part {
 struct Leaving {
     /// Whether the cluster itself has said that it is no longer a member.
     has_left: bool,
-    /// Whether a server has closed the stream normally, which it does only after sending all its
-    /// events. Reset whenever the cluster reports that it is still a member.
+    /// Whether a server has closed the stream normally. A server does that only after sending all
+    /// its events. This flag is reset whenever the cluster reports that it is still a member.
     has_sent_all: bool,
 }
 
 /// The clusters that a watch of a range follows. Every `ClusterWatch` of the watch shares this set.
 #[derive(Clone, Default)]
-struct Watched(Arc<Mutex<HashSet<MemberId>>>);
+struct WatchedClusters(Arc<Mutex<HashSet<MemberId>>>);
 
-impl Watched {
+impl WatchedClusters {
     fn lock(&self) -> MutexGuard<'_, HashSet<MemberId>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -192,7 +194,7 @@ impl ClusterWatch {
         loop {
             let index = self.servers.index(attempt);
             let server = self.servers.list()[index].clone();
-            let ended = self.follow(&server).await;
+            let ended = self.receive_from(&server).await;
             if std::mem::take(&mut self.has_received) {
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
@@ -202,7 +204,8 @@ impl ClusterWatch {
                     attempt = 0;
                     continue;
                 }
-                // The server does not know yet that the slot has moved to its cluster.
+                // An outdated redirect: the server does not know yet that its own cluster now owns
+                // the slot.
                 Ended::Moved(moved) => {
                     Error::Unavailable(format!("{server}: it names {} as the owner", moved.owner))
                 }
@@ -215,7 +218,7 @@ impl ClusterWatch {
             attempt += 1;
             // Give up on a removed cluster only once it stops answering, because it may still have
             // events that the watch has not received.
-            if attempt % self.servers.list().len() == 0 && 1 < attempt && !self.follow_map().await {
+            if attempt % self.servers.list().len() == 0 && 1 < attempt && !self.sync_with_map().await {
                 return;
             }
             if timeout < failing_since.elapsed() {
@@ -228,7 +231,7 @@ impl ClusterWatch {
     }
 
     /// Receives events from one server until the connection ends.
-    async fn follow(&mut self, server: &ServerUrl) -> Ended {
+    async fn receive_from(&mut self, server: &ServerUrl) -> Ended {
         let mut call = Call::get("/watch");
         push_param(&mut call.target, "start", &self.options.range.start);
         push_param(&mut call.target, "end", &self.options.range.end);
@@ -248,7 +251,7 @@ impl ClusterWatch {
         if head.status != StatusCode::OK {
             let body = http_body_util::Limited::new(body, 1 << 20).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            return refused(&Reply { status: head.status, headers: head.headers, body });
+            return classify_refusal(&Reply { status: head.status, headers: head.headers, body });
         }
         if self.resume_after.is_none() {
             let begin = head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
@@ -293,7 +296,7 @@ impl ClusterWatch {
 
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
     fn move_to(&mut self, moved: &Moved) -> bool {
-        let Part::Slot { slot_epoch } = &mut self.part else { return false };
+        let Scope::Slot { slot_epoch } = &mut self.scope else { return false };
         let servers = Servers::at(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
         let Some(servers) = servers else { return false };
         (*slot_epoch, self.servers) = (moved.slot_epoch, Arc::new(servers));
@@ -303,7 +306,7 @@ impl ClusterWatch {
     /// Adjusts the watch to the newest shard map. Called when no server of the cluster has
     /// answered. Returns false if this part of the watch should end, because its cluster has left
     /// the map.
-    async fn follow_map(&mut self) -> bool {
+    async fn sync_with_map(&mut self) -> bool {
         let settings = self.client.settings();
         if !settings.use_shard_map {
             return true;
@@ -311,9 +314,9 @@ impl ClusterWatch {
         self.client.fetch_map(Instant::now() + settings.timeout).await;
         let routes = &self.client.inner.routes;
         let members = routes.members();
-        match (&self.part, routing_key(&self.options.range)) {
+        match (&self.scope, routing_key(&self.options.range)) {
             _ if members.is_empty() => {}
-            (Part::Range { cluster: Some(cluster), watched, .. }, _) => {
+            (Scope::Range { cluster: Some(cluster), watched, .. }, _) => {
                 self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
                 let Some(member) = members.iter().find(|member| member.id == *cluster) else {
                     watched.lock().remove(cluster);
@@ -329,7 +332,7 @@ impl ClusterWatch {
             // Switch to the slot's new owner only if the old cluster has left the map. Otherwise
             // keep waiting for the old cluster, because only it has the changes from before the
             // move.
-            (Part::Slot { .. }, Some(key))
+            (Scope::Slot { .. }, Some(key))
                 if !members.iter().any(|member| self.servers.are_at(&member.urls)) =>
             {
                 self.servers = routes.route(key).servers;
@@ -347,7 +350,7 @@ impl ClusterWatch {
         server: &ServerUrl,
         deadline: Instant,
     ) -> Result<(), String> {
-        let Part::Range { cluster, knows_members, watched } = &mut self.part else { return Ok(()) };
+        let Scope::Range { cluster, knows_members, watched } = &mut self.scope else { return Ok(()) };
         if !self.client.settings().use_shard_map {
             return Ok(());
         }
@@ -383,7 +386,7 @@ impl ClusterWatch {
 
     /// Begins to watch the range in each of these members that is not watched yet.
     fn watch_members(&self, members: &[Member], resume_after: Option<&str>) {
-        let Part::Range { watched, .. } = &self.part else { return };
+        let Scope::Range { watched, .. } = &self.scope else { return };
         for member in members {
             let Some(servers) = Servers::at(&member.urls) else { continue };
             if watched.lock().insert(member.id.clone()) {
@@ -391,7 +394,7 @@ impl ClusterWatch {
                     client: self.client.clone(),
                     options: self.options.clone(),
                     servers: Arc::new(servers),
-                    part: Part::Range {
+                    scope: Scope::Range {
                         cluster: Some(member.id.clone()),
                         knows_members: true,
                         watched: watched.clone(),
@@ -422,7 +425,7 @@ fn moved(redirect: &[u8]) -> Ended {
     }
 }
 
-fn refused(reply: &Reply) -> Ended {
+fn classify_refusal(reply: &Reply) -> Ended {
     let problem = problem(reply);
     match reply.status.as_u16() {
         410 => Ended::Fatal(Error::Compacted),

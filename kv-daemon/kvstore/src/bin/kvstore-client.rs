@@ -1,5 +1,5 @@
-//! `kv` under another name. Unless `--server` or `KV_SERVER` is given, it asks the server on port
-//! 8081.
+//! `kv` under another name. Unless `--server` or `KV_SERVER` is given, it connects to the local
+//! server on port 8081.
 
 fn main() -> std::process::ExitCode {
     kv_daemon::program::command_line(8081)

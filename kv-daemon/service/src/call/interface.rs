@@ -15,7 +15,8 @@ use crate::store::command::Reply;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The largest value, in bytes. Default: 64 MiB.
-    /// [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX) applies in any case.
+    /// [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX) is the upper limit, whatever this field
+    /// says.
     pub value_bytes_max: u64,
 }
 
@@ -67,7 +68,7 @@ pub enum Step {
     /// ended. Otherwise the result is [`Input::WrongCluster`].
     Read,
     /// Send [`Call::request`](super::Call::request) to the leader, with the call's deadline and
-    /// `hops`. If this node learns that another node leads, stop waiting for the answer soon after.
+    /// `hops`. If the leader changes meanwhile, stop waiting for the answer shortly afterwards.
     /// Result: [`Input::Forwarded`].
     Forward {
         /// The leader.
@@ -108,8 +109,8 @@ pub enum Input {
     /// Result of [`Step::Propose`]: the command was not proposed, because the store has reached its
     /// quota, and the write [needs more memory](crate::quota::needs_room).
     NoRoom,
-    /// Result of [`Step::Barrier`]: the store has applied at least this index, or the barrier was
-    /// refused.
+    /// Result of [`Step::Barrier`]: the log index that the store has reached, or why the barrier
+    /// was refused.
     Barrier(Result<Index, ReadRefusal>),
     /// Result of [`Step::Read`]: the key belongs to another cluster.
     WrongCluster,

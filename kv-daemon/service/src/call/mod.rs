@@ -14,9 +14,10 @@
 //!   time a lease has left.
 //! - A request for a key that another cluster owns is forwarded to that cluster. A client that
 //!   keeps its own shard map is told the owner instead. The shard map of this node may be outdated,
-//!   so the store checks ownership again. During the last steps of a move, the request waits.
-//! - Waiting for a leader is bounded by [`LEADER_WAIT_MAX`] and the deadline, forwarding by
-//!   [`HOPS_MAX`].
+//!   so the store checks ownership again. If the key's slot (group of keys) is just being handed
+//!   over to another cluster, the request waits.
+//! - A request waits for a leader for at most [`LEADER_WAIT_MAX`], and never past its deadline. It
+//!   is forwarded at most [`HOPS_MAX`] times.
 //!
 //! ```text
 //!   Begin
@@ -89,11 +90,11 @@ pub struct Call {
     /// this cluster.
     target_cluster: Option<MemberId>,
     stage: Stage,
-    /// The term in which this node led when the barrier began.
+    /// This node's term as leader when the read barrier began; `None` if it was not the leader.
     barrier_term: Option<Term>,
     /// When to give up waiting for a leader or for another cluster. Set when the first wait begins.
     wait_until: Option<Time>,
-    /// Why the call waits, or waited last.
+    /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
 }
 
@@ -160,12 +161,12 @@ impl Call {
                 Ok(()) => self.attempt(now, view),
                 Err(reason) => self.fail(reason, Outcome::NotApplied),
             },
-            (Stage::Proposing, Input::Proposed(proposed)) => self.proposed(now, view, proposed),
+            (Stage::Proposing, Input::Proposed(proposed)) => self.on_proposal_outcome(now, view, proposed),
             (Stage::Proposing, Input::NoRoom) => self.fail(Reason::Quota, Outcome::NotApplied),
-            (Stage::AtBarrier, Input::Barrier(result)) => self.at_barrier(now, view, result),
+            (Stage::AtBarrier, Input::Barrier(result)) => self.on_barrier_result(now, view, result),
             (Stage::Reading, Input::WrongCluster) => self.attempt(now, view),
-            (Stage::Forwarding, Input::Forwarded(result)) => self.forwarded(now, view, result),
-            (Stage::Waiting, Input::Waited | Input::DeadlinePassed) => self.waited(now, view),
+            (Stage::Forwarding, Input::Forwarded(result)) => self.on_forward_result(now, view, result),
+            (Stage::Waiting, Input::Waited | Input::DeadlinePassed) => self.on_wait_over(now, view),
             // The write that was sent may still be applied.
             (Stage::Proposing | Stage::Forwarding, Input::DeadlinePassed) => {
                 self.fail(Reason::Deadline, Outcome::Unknown)
@@ -378,7 +379,7 @@ impl Call {
     }
 
     /// Forwards the request to another cluster, or to the leader of this one if `cluster` is
-    /// `None`. `step` makes the step from the number of hops.
+    /// `None`. `step` builds the step to return, given the new hop count.
     fn forward(&mut self, cluster: Option<MemberId>, step: impl FnOnce(u8) -> Step) -> Step {
         if HOPS_MAX <= self.hops {
             return self.fail(Reason::TooManyHops, Outcome::NotApplied);
@@ -388,7 +389,7 @@ impl Call {
         step(self.hops + 1)
     }
 
-    fn proposed(&mut self, now: Time, view: &View<'_>, outcome: proposals::Outcome<Reply>) -> Step {
+    fn on_proposal_outcome(&mut self, now: Time, view: &View<'_>, outcome: proposals::Outcome<Reply>) -> Step {
         match outcome {
             // The slot moved after the command was proposed. `view` has its new owner.
             proposals::Outcome::Applied {
@@ -399,8 +400,8 @@ impl Call {
                 reply: Reply::WrongCluster(WrongCluster::Frozen),
                 ..
             } => self.wait_for_move(now),
-            proposals::Outcome::Applied { reply, .. } => self.applied(reply),
-            proposals::Outcome::Refused(refusal) => self.refused(now, view, refusal),
+            proposals::Outcome::Applied { reply, .. } => self.on_applied(reply),
+            proposals::Outcome::Refused(refusal) => self.on_proposal_refused(now, view, refusal),
             proposals::Outcome::NotApplied if self.deadline <= now => {
                 self.fail(Reason::LeaderLost, Outcome::NotApplied)
             }
@@ -422,7 +423,7 @@ impl Call {
     }
 
     /// The command was refused before it entered the log.
-    fn refused(&mut self, now: Time, view: &View<'_>, refusal: ProposalRefusal) -> Step {
+    fn on_proposal_refused(&mut self, now: Time, view: &View<'_>, refusal: ProposalRefusal) -> Step {
         let reason = match refusal {
             ProposalRefusal::NotLeader { leader: Some(leader) } if leader != view.me => {
                 return self.forward(None, |hops| Step::Forward { to: leader, hops });
@@ -439,7 +440,7 @@ impl Call {
         self.fail(reason, Outcome::NotApplied)
     }
 
-    fn at_barrier(
+    fn on_barrier_result(
         &mut self,
         now: Time,
         view: &View<'_>,
@@ -465,7 +466,7 @@ impl Call {
         self.fail(reason, Outcome::NotApplied)
     }
 
-    fn forwarded(&mut self, now: Time, view: &View<'_>, result: Forwarded) -> Step {
+    fn on_forward_result(&mut self, now: Time, view: &View<'_>, result: Forwarded) -> Step {
         match result {
             Forwarded::Broken if self.request.is_write() => {
                 let is_late = self.deadline <= now;
@@ -542,21 +543,21 @@ impl Call {
         Step::WaitForLeader { until: wait_until.min(now + pause) }
     }
 
-    fn waited(&mut self, now: Time, view: &View<'_>) -> Step {
+    fn on_wait_over(&mut self, now: Time, view: &View<'_>) -> Step {
         if self.deadline <= now {
             return self.fail(self.wait_reason.clone(), Outcome::NotApplied);
         }
         self.attempt(now, view)
     }
 
-    fn applied(&mut self, reply: Reply) -> Step {
+    fn on_applied(&mut self, reply: Reply) -> Step {
         match answer_of(&self.request, reply) {
             Ok(answer) => self.finish(Ok(answer)),
             Err(reason) => self.fail(reason, Outcome::NotApplied),
         }
     }
 
-    /// Ends the call with a failure. The outcome is dropped for a read.
+    /// Ends the call with a failure. `outcome` is reported only for writes.
     fn fail(&mut self, reason: Reason, outcome: Outcome) -> Step {
         let outcome = self.request.is_write().then_some(outcome);
         self.finish(Err(Failure { reason, outcome }))
@@ -604,14 +605,14 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
             Err(Reason::SeveralClusters { owners })
         }
         Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
-            unreachable!("the request is tried again")
+            unreachable!("the caller retries after these replies")
         }
         Reply::Export(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
         Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
         Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
         Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
         Reply::Forgotten | Reply::Checkpoint | Reply::Import { .. } => {
-            unreachable!("no request has this command")
+            unreachable!("no client request produces this reply")
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Drives the moves of slots to this cluster, one after the other, without IO. The leader calls
+//! Drives the moves of slots (groups of keys) from other clusters to this one, one move at a time,
+//! without IO. The data is copied from the source cluster in chunks called pieces. The leader calls
 //! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
 //!
 //! The next step depends on the store and on the source's last answer. The importer itself keeps
@@ -33,8 +34,9 @@ const IDLE_PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait after a move has failed, before the next one begins.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Slots are frozen only if a piece was committed within this time.
-/// That shows that this cluster works, and that few changes are left to send.
+/// The source is asked to freeze the slots (block writes to them) only if this cluster has
+/// committed a piece within this time. A recent commit shows that this cluster is healthy, and that
+/// few changes are left to send.
 const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// After this many catch-up pieces (keys that changed during the copy), the slots are frozen even
@@ -42,12 +44,13 @@ const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 /// they are copied. If sending the remainder takes too long, the source cancels the move.
 const CHANGE_PIECES_MAX: u32 = 200;
 
-/// Under a speed limit, a source spends at most 1/`TIME_PARTS` of its time on pieces. On busy
-/// clusters each piece takes longer, so copying slows down.
-const TIME_PARTS: u32 = 4;
+/// Under a speed limit, a source spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on pieces. On
+/// busy clusters each piece takes longer, so the pauses between pieces grow too, and copying slows
+/// down.
+const DUTY_CYCLE_DIVISOR: u32 = 4;
 
-/// Caps the duration of a piece when the pause after it is computed. A slower piece was probably
-/// delayed by an election, not by load.
+/// The pause after a piece is proportional to how long the piece took, but that time counts only up
+/// to this limit. A slower piece was probably delayed by an election, not by load.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// The batch sizes for moving slots.
@@ -72,7 +75,7 @@ pub enum Step {
     /// Propose this command, and wait until it is applied. Result: [`Input::Done`],
     /// [`Input::Failed`] or [`Input::Refused`].
     Propose(Bytes),
-    /// Send a request to any node of this cluster. Result: [`Input::Answered`] or
+    /// Send a request to any node of the given cluster. Result: [`Input::Answered`] or
     /// [`Input::Failed`].
     Ask(Member, ShardRequest),
     /// Wait for this long. Result: [`Input::Done`].
@@ -88,7 +91,7 @@ pub enum Input {
     Answered(ShardAnswer),
     /// The step has failed, or its result is unknown.
     Failed,
-    /// This cluster cannot take the command, and trying again would not help.
+    /// This cluster cannot accept the command, and trying again would not help.
     Refused(ImportProblem),
 }
 
@@ -104,7 +107,7 @@ pub struct Importer {
     staged_at: Option<Time>,
     /// How many catch-up pieces were requested since the move began or was last frozen.
     change_pieces: u32,
-    /// When the source was asked to freeze the slots of the open move.
+    /// When the source was asked to freeze the slots of the current move.
     frozen_at: Option<Time>,
     /// See [`Importer::take_pause`].
     pause: Option<Duration>,
@@ -114,7 +117,7 @@ pub struct Importer {
     debt: (u64, Time),
 }
 
-/// The steps after which an input has a special meaning.
+/// The kind of the previous step, where it affects how the next input is interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastStep {
     Stage,
@@ -216,8 +219,8 @@ impl Importer {
             self.frozen_at.get_or_insert(now);
             return ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Freeze));
         }
-        // Changes are fetched without waiting, or the import might never catch up with them. Their
-        // bytes count towards the speed limit of the next move.
+        // Catch-up pieces are fetched without waiting, because otherwise the import might never
+        // catch up. Their bytes count towards the speed limit of the next move.
         if progress.next.has_all_keys() {
             self.change_pieces = self.change_pieces.saturating_add(1);
         } else {
@@ -264,9 +267,9 @@ impl Importer {
             // The source does not have the shard map with this move yet.
             (None, false) if next == Cursor::default() => Step::Wait(IDLE_PAUSE),
             // There are two possible causes. Either one of the clusters was restored from a backup,
-            // which makes this import useless. Or a newer leader has already made the import ready.
-            // In the second case `Discard` does nothing, because a ready import is discarded only
-            // after the source has cancelled it.
+            // which makes this import useless. Or a newer leader has already applied the last
+            // piece, which makes the import ready. In the second case `Discard` does nothing,
+            // because a ready import is discarded only after the source has cancelled it.
             (Some(ExportState::Released { .. }) | None, false) => {
                 propose(MoveCommand::Discard(id, ImportProblem::Corrupt))
             }
@@ -274,7 +277,7 @@ impl Importer {
     }
 
     fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
-        // Under a low limit, pieces are smaller, so that several are sent per second.
+        // Under a low speed limit, pieces are smaller, so that several are sent per second.
         let limit =
             if from.has_all_keys() { None } else { speed_limit(ownership.shard_map(), import) };
         let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
@@ -282,12 +285,12 @@ impl Importer {
         ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
     }
 
-    /// The remaining pause after the last piece; see [`TIME_PARTS`].
+    /// The remaining pause after the last piece; see [`DUTY_CYCLE_DIVISOR`].
     fn pause_after_piece(&self, now: Time, map: &ShardMap, import: &Import) -> Duration {
         let is_limited = map.pace().limit_bytes_per_s != 0;
         let Some(staged_at) = self.staged_at.filter(|_| is_limited) else { return Duration::ZERO };
         let piece_time = staged_at.since(self.asked_at).min(PIECE_TIME_MAX);
-        (staged_at + piece_time * (TIME_PARTS * destinations(map, import) - 1)).since(now)
+        (staged_at + piece_time * (DUTY_CYCLE_DIVISOR * destinations(map, import) - 1)).since(now)
     }
 
     /// Reduces `debt` by the bytes that the speed limit has allowed since the last call. Returns

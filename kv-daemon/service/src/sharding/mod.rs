@@ -1,8 +1,8 @@
 //! How the leader of a cluster cooperates with the other clusters in its shard map, without IO:
 //!
 //! - It asks them for a [`Report`] from time to time, and follows the newest map
-//!   ([`Report::next_map`]). In the coordinator cluster, the leader also records completed moves in
-//!   a new map.
+//!   ([`Report::next_map`]). One of the clusters is the coordinator. Its leader also records
+//!   completed moves in a new map.
 //! - Its [`importer::Importer`] fetches the slots that the map plans to move to this cluster.
 //!
 //! A cluster acts only on what another cluster says about itself. Source and destination talk
@@ -21,7 +21,7 @@ use crate::request::{ReadLevel, Reason, Request};
 use crate::store::Store;
 use crate::store::moves::{Cursor, ExportStep, ImportTotals};
 
-/// A node that has not heard from its leader for this long gives no report, so that the other
+/// A node that has not heard from its leader for this long refuses to report, so that the other
 /// cluster asks a node with newer information.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -38,8 +38,8 @@ pub enum ShardRequest {
     },
     /// Asks the source of a move to take a step. The answer is [`ShardAnswer::Export`].
     Export(MoveId, ExportStep),
-    /// Asks the source of a move for a piece of the data. If the move is not open, the answer is
-    /// [`ShardAnswer::Export`].
+    /// Asks the source of a move for a piece of the data. If the move is not in progress, the
+    /// answer is [`ShardAnswer::Export`].
     Piece {
         /// The move.
         id: MoveId,
@@ -73,13 +73,14 @@ pub struct Report {
     pub epoch: Epoch,
     /// Its shard map as JSON, if the caller does not have it yet.
     pub map: Option<Bytes>,
-    /// See [`Ownership::gained`].
+    /// Slots that have moved to this cluster, but that its map does not show there yet; see
+    /// [`Ownership::gained`].
     pub gained: Vec<(Slot, u32)>,
     /// The number of slots that it serves.
     pub slots_serving: u64,
     /// The number of its keys, including those that are moving.
     pub keys: u64,
-    /// Its open import.
+    /// The move to this cluster that is in progress, if any.
     pub import: Option<Import>,
     /// What it has imported so far.
     pub imported: ImportTotals,
@@ -152,8 +153,9 @@ impl Report {
         if ours.coordinator().id != *ownership.cluster() {
             return None;
         }
-        // Publish the slots of one cluster at a time, so that the epoch rises by one. Then the log
-        // refuses this map if another one was made from the same epoch.
+        // Record the new slots of only one cluster per map, so that the epoch rises by exactly one.
+        // If a competing map was derived from the same epoch, both maps then have the same new
+        // epoch, and the store refuses the one that is applied second.
         let own = (ownership.cluster(), &ownership.gained());
         let gained = reports.iter().map(|report| (&report.cluster, &report.gained)).chain([own]);
         gained.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {

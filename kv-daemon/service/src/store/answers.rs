@@ -1,11 +1,11 @@
-//! Answers that are kept for retries. A client can give a write a retry key. If the write comes
-//! again with the same key, it is not carried out again, and gets the same answer. So a client can
-//! repeat a write whose outcome is unknown.
+//! Answers that are kept for retries. A client can give a write a retry key (an idempotency key).
+//! If the write comes again with the same key, it is not carried out again, and gets the same
+//! answer. So a client can repeat a write whose outcome is unknown.
 //!
-//! The answers are part of the replicated state, and are looked up before anything else is checked.
-//! The leader proposes to forget them after [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR).
-//! The store never forgets an answer early to make room: when full, it refuses new writes that have
-//! a retry key.
+//! The answers are part of the replicated state, and the store looks for a kept answer before it
+//! checks anything else about a write. The leader proposes to forget them after
+//! [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR). The store never forgets an answer early
+//! to make room: when full, it refuses new writes that have a retry key.
 //!
 //! When a slot moves, the destination gets a copy of the answer to each write whose first key is in
 //! that slot. A repeated write is sent to the cluster that owns its first key, so it finds the
@@ -30,8 +30,8 @@ use crate::store::command::Reply;
 ///
 /// | bytes | field |
 /// |---|---|
-/// | 1 | 6; or 9 if the kept answer omits the values that the command reads |
-/// | int, n | length of the retry key (1 to 128), key |
+/// | 1 | the kind of command: 6, or 9 if the kept answer omits the values that the command reads |
+/// | varint, n | length of the retry key (1 to 128), the retry key |
 /// | n | the command |
 pub(crate) const ONCE: u8 = 6;
 pub(crate) const ONCE_WITHOUT_VALUES: u8 = 9;
@@ -40,15 +40,15 @@ pub(crate) const ONCE_WITHOUT_VALUES: u8 = 9;
 ///
 /// | bytes | field |
 /// |---|---|
-/// | 1 | 7 |
-/// | int | forget all answers to entries below this index |
+/// | 1 | the kind of command: 7 |
+/// | varint | forget the answers to all log entries below this index |
 pub(crate) const FORGET: u8 = 7;
 
 /// How much memory the answers may take: enough for about 200,000 typical answers.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// The memory overhead of an answer, in addition to its retry key and its results.
-const ANSWER_BYTES: u64 = 200;
+const ANSWER_OVERHEAD_BYTES: u64 = 200;
 
 /// The kept answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,10 +62,10 @@ pub(crate) struct Answers {
 /// Up to 128 bytes that a client has chosen.
 pub(crate) type RetryKey = Key;
 
-/// The place of an answer in the order in which the answers were kept.
+/// Sorts answers from oldest to newest: the log index, then the retry key.
 pub(crate) type AnswerPosition = (u64, RetryKey);
 
-/// A write that was carried out.
+/// The kept answer to one write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Answered {
     /// The log index of the write or, for an answer copied from another cluster, of the entry that
@@ -140,7 +140,7 @@ pub(crate) fn decode_forget(bytes: &Bytes) -> Result<Index, Malformed> {
     Ok(Index(index))
 }
 
-/// Identifies a command.
+/// A hash of the encoded command, to detect that a retry key is reused for another command.
 pub(crate) fn fingerprint(command: &[u8]) -> u64 {
     XxHash64::oneshot(0, command)
 }
@@ -205,7 +205,7 @@ impl Answers {
         self.bytes < 4 * BYTES_MAX
     }
 
-    /// The answers that were kept after this one, the oldest first.
+    /// The answers after `position` (all answers if it is `None`), the oldest first.
     pub fn after(
         &self,
         position: Option<&AnswerPosition>,
@@ -287,7 +287,7 @@ impl Answered {
         };
         let results: u64 = results.iter().map(|result| 64 + bytes(result)).sum();
         let routing_key = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
-        ANSWER_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
+        ANSWER_OVERHEAD_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
     }
 }
 

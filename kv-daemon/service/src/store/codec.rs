@@ -7,8 +7,9 @@ use bincode::serde::decode_from_slice;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The maximum length of an encoded value. The store's limits keep values far shorter: 256 MiB for
-/// leases, and 256 MiB for answers plus one answer with a value of up to 1 GiB.
+/// The maximum length of one encoded part of the store. Real parts are far shorter: the leases take
+/// at most 256 MiB. The answers take at most 256 MiB too, plus one last answer that may hold a
+/// value of up to 1 GiB.
 pub(crate) const BYTES_MAX: usize = 3 << 30;
 
 const FORMAT: Configuration<LittleEndian, Varint> = bincode::config::standard();

@@ -12,7 +12,7 @@ use crate::request::{ListQuery, ListShape, Record};
 /// One page of the content of a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FolderPage {
-    /// Keys with their records, and subfolders without one, in the order of the list.
+    /// The keys and subfolders, in the order of the list. Only keys have a record.
     pub items: Vec<(Bytes, Option<Record>)>,
     /// The last item if more pages follow. Pass it as `after` to get the next page.
     pub next: Option<Bytes>,

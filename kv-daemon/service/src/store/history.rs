@@ -1,4 +1,5 @@
-//! The recent changes of the store. Watches read them, and reads of an older revision undo them.
+//! The recent changes of the store. Watches stream them to clients. A read at an older revision
+//! uses them to reconstruct the old records.
 //!
 //! The history is part of the replicated state, so it is identical on every node, even after a
 //! restart or after installing a snapshot. Applying a write only adds to the history. The leader
@@ -17,7 +18,7 @@ use crate::request::{Event, EventId};
 
 /// The memory overhead of a change: 168 bytes in the map, plus the overhead of the old value's
 /// buffer. The bytes of the key and of the old value are counted separately.
-const CHANGE_BYTES: u64 = 196;
+const CHANGE_OVERHEAD_BYTES: u64 = 196;
 
 /// How many changes one compaction forgets at most, unless a single transaction has more. The limit
 /// exists because a node sends no heartbeats while it compacts.
@@ -27,7 +28,7 @@ const FORGOTTEN_MAX: usize = 100_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
     changes: OrderedMap<EventId, Change>,
-    /// The last change.
+    /// The id of the newest change.
     last: EventId,
     /// The oldest revision that can be read. Earlier changes are forgotten.
     first: u64,
@@ -98,12 +99,12 @@ impl History {
         self.changes.range(Bound::Included(&first))
     }
 
-    /// All changes before this id, the newest first.
+    /// All changes before the id `end` (all changes if it is `None`), the newest first.
     pub fn before(&self, end: Option<EventId>) -> impl Iterator<Item = (&EventId, &Change)> {
         self.changes.range_down(end.as_ref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
-    /// Builds a history from its changes, the newest first.
+    /// Builds a history from `changes`, which must be ordered newest first.
     pub fn restore(first: u64, changes: Vec<(EventId, Change)>) -> History {
         let mut history = History::starting_at(first);
         let mut map = Builder::new();
@@ -140,8 +141,8 @@ impl History {
             }
         }
         self.first = first;
-        // The history can end up empty, because a move raises the revision without changing any
-        // key.
+        // The history can end up empty, because moving slots between clusters raises the revision
+        // without changing any key.
         if self.changes.len() == 0 {
             self.last = EventId::default();
         }
@@ -151,7 +152,7 @@ impl History {
 impl Change {
     fn bytes(&self) -> u64 {
         let old_value = self.before.as_ref().map_or(0, |before| before.value.len());
-        CHANGE_BYTES + (self.key.as_bytes().len() + old_value) as u64
+        CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value) as u64
     }
 }
 
@@ -205,7 +206,8 @@ impl Store {
         Ok((events, from.max(EventId { revision: self.revision + 1, number: 0 })))
     }
 
-    /// Calls `visit` with the key of each change from an id on; see [`changes`](Store::changes).
+    /// Calls `visit` with the key of each change, for up to `count` changes starting at `from`.
+    /// Returns the id to continue with, like [`changes`](Store::changes).
     pub fn visit_changes(
         &self,
         from: EventId,
@@ -239,7 +241,7 @@ impl Store {
         let mut undone = BTreeMap::new();
         for (_, change) in self.history.from(EventId { revision: revision + 1, number: 0 }) {
             if range.contains(change.key.as_bytes()) {
-                // The first change after the revision has the record that is wanted.
+                // The key's record at `revision` is the `before` of its first later change.
                 undone.entry(&change.key).or_insert(change.before.as_ref());
             }
         }

@@ -2,12 +2,13 @@
 //!
 //! The store knows which keys belong to which lease, but has no clock. The leader notices that a
 //! lease was not renewed, and proposes its end ([`crate::upkeep`]). Besides the id that clients
-//! see, each lease has an internal number that is never reused. The leader names leases by number,
-//! so a late proposal cannot end a newer lease with the same id. A key with its own time to live
-//! gets a private lease without an id.
+//! see, each lease has an internal number that is never reused. The leader's proposals refer to
+//! leases by this number, so a late proposal cannot end a newer lease with the same id. A key with
+//! its own time to live gets a private lease without an id.
 //!
-//! If several clusters share the keys, each lease has a routing key, which is given when it is
-//! granted. The lease belongs to that key's slot, and moves with that slot ([`super::moves`]).
+//! If several clusters share the keys, each lease has a routing key, which the client supplies when
+//! it requests the lease. The lease belongs to that key's slot, and moves with that slot
+//! ([`super::moves`]).
 
 use std::ops::Bound;
 
@@ -36,7 +37,7 @@ pub(crate) const LEASES: u8 = 5;
 const BYTES_MAX: u64 = 256 << 20;
 
 /// The memory overhead of a lease, or of a key with a lease, in addition to the name of the key.
-const ENTRY_BYTES: u64 = 40;
+const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
 /// How many keys a lease may have. The limit exists because all its keys are deleted in one step
 /// when the lease ends.
@@ -45,12 +46,13 @@ const KEYS_MAX: u64 = RANGE_KEYS_MAX as u64;
 /// How many keys of a lease are listed.
 const KEYS_LISTED_MAX: usize = 1000;
 
-/// A command about leases.
+/// A command about leases. In the encoding below, `int` is a LEB128 integer and `n` is a run of raw
+/// bytes.
 ///
 /// | bytes | field |
 /// |---|---|
-/// | 1 | 5 |
-/// | 1 | 1 grant, 2 revoke, 3 end |
+/// | 1 | the kind of command: 5 |
+/// | 1 | the action: 1 grant, 2 revoke, 3 end |
 /// | int, int, n | grant: id (0: the store chooses one), time to live in milliseconds, key |
 /// | int, n | revoke: id, key |
 /// | int, int, int each | end: the term of the leader, how many leases, their internal numbers |
@@ -86,7 +88,7 @@ pub enum LeaseCommand {
 /// A lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
-    /// 0 for the lease of a key with a time to live of its own.
+    /// The id that clients see; 0 for the private lease of a key with its own time to live.
     pub id: u64,
     pub ttl_ms: u64,
     /// The part of the routing key that decides its slot; `None` if the lease has no routing key.
@@ -196,7 +198,7 @@ impl Leases {
     /// live.
     pub fn are_full(&self) -> bool {
         let entries = self.all.len() + self.of_key.len();
-        BYTES_MAX < self.key_bytes + ENTRY_BYTES * entries as u64
+        BYTES_MAX < self.key_bytes + ENTRY_OVERHEAD_BYTES * entries as u64
     }
 
     /// The lease with this number.
@@ -209,8 +211,8 @@ impl Leases {
         self.numbers.get(&id).copied()
     }
 
-    /// Checks that these leases exist and have room for more keys. `ids` names a lease once for
-    /// each key that will be attached to that lease.
+    /// Checks that these leases exist and have room for more keys. `ids` has one entry for each key
+    /// to attach: the id of that key's lease.
     pub fn check(&self, ids: &[u64]) -> Result<(), Refusal> {
         for id in ids {
             let lease = self.number_of(*id).and_then(|number| self.get(number));
@@ -255,8 +257,9 @@ impl Leases {
     }
 
     /// Chooses an id that no lease has, and that was never chosen before. `cluster` is the name of
-    /// this cluster if it has a shard map. Each cluster starts from a different id, so that a
-    /// request that reaches the wrong cluster does not renew or end a lease there.
+    /// this cluster if it has a shard map. Each cluster derives its first id from its name, so that
+    /// a request that reaches the wrong cluster does not renew or end an unrelated lease with the
+    /// same id.
     fn new_id(&mut self, cluster: Option<&MemberId>) -> u64 {
         let begin = cluster.map_or(0, |name| {
             // Many JSON parsers keep only 53 bits of a number: use 20 bits for the hash and 32 for

@@ -2,10 +2,11 @@
 //! store also contains its recent changes (`history`), the leases (`leases`), and the saved answers
 //! to writes that clients may retry (`answers`).
 //!
-//! Clones of the map share their nodes, so cloning the store is cheap and gives a consistent view
-//! that blocks no writer: snapshots and lists read a clone. The result of [`Store::apply`] depends
-//! only on the store and the command, so replicas that apply the same log hold the same store.
-//! `apply` must not depend on a clock, on a per-node limit, or on where the command came from.
+//! Clones of the map share their tree nodes, so cloning the store is cheap and gives a consistent
+//! view that blocks no writer: snapshots and lists read a clone. The result of [`Store::apply`]
+//! depends only on the store and the command, so replicas that apply the same log hold the same
+//! store. `apply` must not depend on a clock, on a per-node limit, or on where the command came
+//! from.
 //!
 //! Rules:
 //! - An empty store is at revision 1, because for clients of etcd 0 means "the current revision".
@@ -131,7 +132,7 @@ pub enum LogCommand {
     Checkpoint,
 }
 
-/// The only byte of [`LogCommand::Checkpoint`].
+/// [`LogCommand::Checkpoint`] is encoded as this single byte.
 const CHECKPOINT: u8 = 8;
 
 impl LogCommand {
@@ -240,8 +241,8 @@ impl Store {
             }
             LogCommand::Checkpoint => return Reply::Checkpoint,
         };
-        // The node that proposed the command has made this check too, but a slot may have moved
-        // since.
+        // Check that this cluster owns the keys. The node that proposed the command has checked
+        // that too, but a slot may have moved since.
         match self.check_transaction(&command) {
             Ok(()) => self.execute(command, length),
             Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
@@ -312,10 +313,11 @@ impl Store {
         Store { history: History::starting_at(self.revision), ..self.clone() }
     }
 
-    /// The same store without its history, and with all revisions raised by `by`, so that no
-    /// condition or watch with an earlier revision matches. The store's own revision is raised by
-    /// one more, to a revision at which no key changed. This is needed because a history must
-    /// contain the changes of its oldest revision, and the new history is empty. Visits all keys.
+    /// The same store without its history, and with all revisions raised by `by`, so that revisions
+    /// that clients still remember match no condition or watch. Visits all keys. The store's own
+    /// revision is raised by `by + 1`. The history starts at that revision, and must contain every
+    /// change made at it. As the new history is empty, it has to be a revision at which no key
+    /// changed.
     #[must_use]
     pub fn with_revisions_raised(&self, by: u64) -> Store {
         let mut map = Builder::new();

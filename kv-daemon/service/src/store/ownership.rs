@@ -2,9 +2,11 @@
 //! read and write passes. The rules for slots (groups of keys) are in [`carp::Ownership`], and the
 //! commands that move slots in [`super::moves`].
 //!
-//! | set map: bytes | field |
+//! The command `SetMap` is encoded as:
+//!
+//! | bytes | field |
 //! |---|---|
-//! | 1 | 2 |
+//! | 1 | the kind of command: 2 |
 //! | 1, n | length of this cluster's name, name |
 //! | the rest | the `carp::ShardMap` as JSON |
 
@@ -90,9 +92,9 @@ impl Store {
     }
 
     /// Checks a new shard map without applying it. Returns the slots that this cluster, called
-    /// `me`, would own under the map, or `None` if the cluster already follows the map. For the
-    /// first map, the check may visit all keys: about 0.1 s for a million. The error says why this
-    /// cluster must not follow the map.
+    /// `me`, would own under the map, or `None` if the cluster already follows the map. If this is
+    /// the cluster's first map, the check may visit all keys, which takes about 0.1 s per million
+    /// keys. The error says why this cluster must not follow the map.
     pub fn check_map(&self, me: &MemberId, map: ShardMap) -> Result<Option<Ownership>, MapRefused> {
         let (slots, seed) = (map.slots(), map.seed());
         let keys_in = |lost: &[bool]| {

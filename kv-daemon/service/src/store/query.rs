@@ -1,5 +1,5 @@
-//! Reads a range of keys at once, filtered and sorted. Unlike a list, a query has no pages, and
-//! visits all keys of its range.
+//! Queries, which read a range of keys in one request, filtered and sorted. Unlike a list, a query
+//! is not paginated, and it visits all keys of its range.
 
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
@@ -86,7 +86,8 @@ impl Store {
     /// is the store's current revision, and `next` is set if the limit has left out items.
     ///
     /// # Errors
-    /// The revision cannot be read, or several items together are larger than `bytes_max`.
+    /// The revision is compacted or in the future, or the result has more than one item and is
+    /// larger than `bytes_max`.
     pub fn query(&self, query: &Query, bytes_max: usize) -> Result<Listed, Refusal> {
         let revision = query.revision.unwrap_or(self.revision);
         if self.revision < revision {

@@ -24,7 +24,7 @@ pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 /// bytes.
 const INLINE_BYTES_MAX: usize = 22;
 
-/// A key of the map. It takes 24 bytes and is ordered like its content.
+/// A key of the map. It takes 24 bytes and is ordered by its bytes.
 #[derive(Clone)]
 pub(crate) struct Key(Repr);
 
@@ -68,7 +68,7 @@ impl Key {
 }
 
 impl Stored {
-    /// Whether a store at this revision can contain the record.
+    /// Whether the record's revisions and version are valid for a store at `revision`.
     pub fn is_possible_at(&self, revision: u64) -> bool {
         1 <= self.create_revision
             && self.create_revision <= self.mod_revision

@@ -116,8 +116,9 @@ impl SharedStore {
         self.read().visit_changes(from, count, visit)
     }
 
-    /// The revision to compact the history to, if the history takes more than `bytes_max`. That
-    /// compaction drops at most `count` changes, unless a single transaction has more.
+    /// The revision to compact the history to, if the history takes more than `bytes_max`.
+    /// Compacting to that revision drops at most `count` changes, unless a single transaction has
+    /// more. `None` if no compaction is due.
     pub fn compaction_due(&self, bytes_max: u64, count: usize) -> Option<u64> {
         let store = self.read();
         let excess = store.history.bytes().saturating_sub(bytes_max);
@@ -287,8 +288,8 @@ mod tests {
         SharedStore::new().apply(at, &Bytes::from_static(b"\x63"));
     }
 
-    /// Regression: only the kind of the retry-key wrapper used to be checked, so a wrapped write in
-    /// an old format was silently skipped.
+    /// Regression: for a write with a retry key, `apply` used to check only the kind of the outer
+    /// command. So an inner write in an old format was silently skipped.
     #[test]
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
     fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {

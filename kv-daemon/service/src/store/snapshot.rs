@@ -33,14 +33,14 @@
 //! | change | field |
 //! |---|---|
 //! | 8, 4 | its [`EventId`]: revision and number |
-//! | 8 | the lease after the change; stored because a key can switch leases without a change |
-//! | | the record of the key before the change; all its numbers are 0 if the key did not exist |
+//! | 8 | the key's lease after the change; needed because switching a key to another lease later adds no change to the history |
+//! | | the record of the key before the change; its numeric fields, except the key length, are 0 if the key did not exist |
 //!
 //! The record after a change is not written: it equals the "before" record of the key's next change
 //! or, if there is none, the key's current record. So no value is written twice, and after a
 //! restore the history again shares its values with the records. The exception is a key whose slot
-//! has moved since the change. Then the "after" record is written just before the change, as a
-//! dummy change with the number 2^32 - 1. The header does not count dummy changes.
+//! has moved since the change. For such a key, the "after" record is written just before the
+//! change, as a dummy change whose number is 2^32 - 1. The header does not count dummy changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -73,17 +73,18 @@ const HEADER_BYTES: usize = 41;
 const RECORD_HEAD_BYTES: usize = 38;
 const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
-/// The number of a dummy change, which holds the "after" record of the change that follows it.
-const RECORD_AFTER: u32 = u32::MAX;
+/// The `EventId::number` that marks a dummy change. A dummy change holds the "after" record of the
+/// change that follows it.
+const DUMMY_CHANGE: u32 = u32::MAX;
 
 /// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. Larger
 /// pieces keep a core busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces mean
 /// more pauses between them.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// How many bytes the decoder reads before other threads may run: about 100 us of work, most of it
-/// to get new memory.
-const STEP_BYTES: usize = 16 << 10;
+/// How many bytes the decoder reads before it lets other threads run. Reading them takes about 100
+/// us, mostly for allocating memory.
+const BYTES_PER_YIELD: usize = 16 << 10;
 
 /// The parts of the store that are small compared with the records, and so are encoded in one go.
 #[derive(Deserialize)]
@@ -194,7 +195,7 @@ impl SnapshotEncoder {
             self.has_record_after = !self.has_record_after
                 && self.view.has_moved_since(change.key.as_bytes(), id.revision);
             let (number, record) = if self.has_record_after {
-                (RECORD_AFTER, change.after.as_ref())
+                (DUMMY_CHANGE, change.after.as_ref())
             } else {
                 self.last_change = changes.next().map(|(id, _)| *id);
                 (id.number, change.before.as_ref())
@@ -291,7 +292,7 @@ pub(crate) struct SnapshotDecoder {
     before_changes: BTreeMap<Key, Option<Stored>>,
     /// The field that is expected next.
     next: Field,
-    /// The part of that field that arrived in earlier pieces.
+    /// The bytes of the `next` field that arrived in earlier pieces.
     field: Vec<u8>,
     field_length: usize,
 }
@@ -348,7 +349,7 @@ impl SnapshotDecoder {
         }
         let (mut left, mut left_at_yield) = (piece, piece.len());
         loop {
-            if STEP_BYTES <= left_at_yield - left.len() {
+            if BYTES_PER_YIELD <= left_at_yield - left.len() {
                 left_at_yield = left.len();
                 yield_if_due();
             }
@@ -484,7 +485,7 @@ impl SnapshotDecoder {
                 let numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
                 let is_consistent = before.version != 0 || numbers == (0, 0, 0, 0);
-                let is_in_order = previous.is_none_or(|it| id < it || number == RECORD_AFTER)
+                let is_in_order = previous.is_none_or(|it| id < it || number == DUMMY_CHANGE)
                     && (self.store.history.first()..=self.store.revision).contains(&revision)
                     && before.mod_revision <= revision;
                 if !is_in_order || !is_consistent || key_length == 0 || KEY_BYTES_MAX < key_length {
@@ -532,8 +533,9 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Adds the next older change. Its "after" record is the "before" record of the key's next
-    /// newer change or, if there is none, the record in the map.
+    /// Adds a change. Changes arrive newest first, so its "after" record is already known: it is
+    /// the "before" record of the key's next newer change or, if there is none, the record in the
+    /// map.
     fn add_change(
         &mut self,
         ChangeHead { id, lease }: ChangeHead,
@@ -541,7 +543,7 @@ impl SnapshotDecoder {
         before: Option<Stored>,
     ) -> Result<(), Malformed> {
         let newer = self.before_changes.insert(key.clone(), before.clone());
-        if id.number == RECORD_AFTER {
+        if id.number == DUMMY_CHANGE {
             return Ok(());
         }
         let after = newer.unwrap_or_else(|| self.store.map.get(&key).cloned());

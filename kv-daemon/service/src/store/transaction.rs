@@ -52,7 +52,7 @@ impl Command {
 }
 
 impl Store {
-    /// Executes a transaction. `length` is the length of the encoded command.
+    /// Executes a transaction. `length` is the size of the encoded command in bytes.
     pub(super) fn execute(&mut self, command: Command, length: usize) -> Reply {
         let leases = command.leases();
         if let Err(refusal) = self.leases.check(&leases) {
@@ -136,7 +136,7 @@ struct Execution<'a> {
     /// The store as it was before the transaction; compares read this state. `None` for a short
     /// transaction (see `is_short`), whose compares all come before its first change.
     before: Option<&'a Store>,
-    /// The store's revision after the transaction if it changes something.
+    /// The revision that the store will have if the transaction changes something.
     revision: u64,
     /// The length of the encoded command.
     length: usize,

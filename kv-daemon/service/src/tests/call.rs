@@ -103,7 +103,7 @@ fn put_answer() -> Answer {
     Answer::Put { revision: 4, created: true, version: 1 }
 }
 
-/// A call whose steps are checked one after the other.
+/// Wraps a call, so that a test can check each step that the call returns.
 struct Run(Call);
 
 impl Run {
@@ -271,7 +271,7 @@ fn a_new_leader_ends_the_wait() {
     run.step(85, Some(ME), applied(put_reply()), Step::Answer(Ok(put_answer())));
 }
 
-/// Retries end if the known leader stays unreachable or keeps refusing.
+/// The call stops retrying if the known leader stays unreachable or keeps refusing.
 #[test]
 fn retries_end_after_two_seconds() {
     let request = put("k", "v");
@@ -312,7 +312,7 @@ fn a_write_that_was_not_committed_is_proposed_again_before_its_deadline() {
     let mut run = Run(call(request.clone()));
     run.step(0, None, Input::Begin, wait_until(2000));
     run.step(1500, Some(ME), Input::Waited, propose(&request));
-    // There was a leader in between, so a new wait begins.
+    // A leader was known after the first wait, so a new wait of two seconds begins.
     run.step(1900, None, NOT_APPLIED, wait_until(3900));
     run.step(2000, Some(OTHER), Input::Waited, forward(OTHER));
     let end = failed(Reason::LeaderLost, Outcome::Unknown);
@@ -512,8 +512,9 @@ fn results_of(step: &Step) -> Vec<(Input, bool)> {
 }
 
 proptest! {
-    /// For any sequence of results: a write is sent again only if it was certainly not applied, its
-    /// outcome is `NotApplied` in exactly that case, and the call ends by its deadline.
+    /// For any sequence of results: a write is sent again only if it was certainly not applied; its
+    /// outcome is `NotApplied` if and only if it was certainly not applied; and the call ends by
+    /// its deadline.
     #[test]
     fn a_write_reports_its_true_outcome_after_any_results(
         hops in 0..5u8,
@@ -544,7 +545,7 @@ proptest! {
             }
             let ends = results_of(&step);
             (input, may_be_applied) = ends[which.index(ends.len())].clone();
-            // The code that drives a call reports the deadline, so no other result arrives later.
+            // Once the deadline has passed, a call gets `DeadlinePassed` instead of any result.
             now += later;
             if 5000 <= now {
                 (input, may_be_applied) = (Input::DeadlinePassed, !matches!(step, Step::WaitForLeader { .. }));
@@ -590,11 +591,12 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let put = |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
     let valid = Command { then: vec![put("a", "12345")], ..Command::default() };
     let twice = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
-    let lies = Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
+    let mislabeled =
+        Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
     let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
     let step = call(twice.into_request()).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
     assert_eq!(step, failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
-    for (request, why) in [(lies, "whether it only reads"), (garbage, "version")] {
+    for (request, why) in [(mislabeled, "whether it only reads"), (garbage, "version")] {
         let step = call(request).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: found }, .. })) = step else {
             panic!("{step:?}")
@@ -608,8 +610,8 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
 }
 
 /// Only the leader knows a lease's remaining time. To renew a lease, a node must be the leader in
-/// the same term before and after the read barrier, because otherwise another leader may have
-/// proposed to end the lease in the meantime.
+/// the same term before and after the read barrier. Otherwise another leader may have proposed to
+/// end the lease in the meantime.
 #[test]
 fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
     let renew =

@@ -24,12 +24,13 @@ fn id(revision: u64, number: u32) -> EventId {
     EventId { revision, number }
 }
 
-/// All changes starting at `from`, read in batches of `visited` changes.
-fn read_all(store: &Store, mut from: EventId, visited: usize) -> Vec<Event> {
+/// All changes starting at `from`, read in batches of `batch_size` changes.
+fn read_all(store: &Store, mut from: EventId, batch_size: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while from.revision <= store.revision() {
-        let (more, next) = store.changes(&KeyRange::default(), from, visited, usize::MAX).unwrap();
-        assert!(from < next && more.len() <= visited);
+        let (more, next) =
+            store.changes(&KeyRange::default(), from, batch_size, usize::MAX).unwrap();
+        assert!(from < next && more.len() <= batch_size);
         events.extend(more);
         from = next;
     }
@@ -134,7 +135,7 @@ proptest! {
     fn older_states_and_events_agree_with_the_model(
         commands in prop::collection::vec(any_command(), 1..40),
         query in any_query(),
-        visited in 1..5usize,
+        batch_size in 1..5usize,
         compact_to in 0..40u64,
     ) {
         let (mut store, mut model) = (SharedStore::new(), Model::default());
@@ -145,7 +146,7 @@ proptest! {
             past.insert(model.revision, model.clone());
         }
         let mut replayed = BTreeMap::new();
-        let events = read_all(&store.view(), EventId::default(), visited);
+        let events = read_all(&store.view(), EventId::default(), batch_size);
         prop_assert!(events.is_sorted_by(|a, b| a.id < b.id));
         for event in events {
             prop_assert_eq!(replayed.get(&event.key), event.previous.as_ref());

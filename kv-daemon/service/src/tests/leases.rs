@@ -39,6 +39,7 @@ impl Node {
         self.apply(1, &Command { then, ..Command::default() }.encode())
     }
 
+    /// The commands that the leader of `term` would propose at time `now`, such as ending a lease.
     fn due(&self, now: u64, term: u64) -> Vec<Bytes> {
         UPKEEP.due(&self.store, || ms(now), Term(term), Index(self.index))
     }
@@ -125,8 +126,9 @@ fn a_leader_ends_what_was_not_renewed_in_its_full_time() {
     assert_eq!(node.due(20_500, 1).len(), 1, "a lost proposal is repeated");
 }
 
-/// A command that ends a lease is ignored in a later term. The leader of the later term restarts
-/// every TTL, even if the same node was the leader before.
+/// A command that ends a lease is ignored if it enters the log in a later term than the one in
+/// which the lease expired. The leader of the later term restarts every TTL, even if the same node
+/// was the leader before.
 #[test]
 fn an_end_counts_only_in_the_term_in_which_it_was_due() {
     let mut node = Node::default();
@@ -215,20 +217,23 @@ fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
     node.put("a", AFTER_A_SECOND);
     node.put("b", AFTER_A_SECOND);
     let mut snapshot = pieces(node.store.snapshot()).concat();
-    // The leases come before the records. They end with the last key and the number of its lease.
+    // The leases come before the records. Their encoding ends with the last key and the number of
+    // its lease.
     let at = snapshot.windows(3).position(|bytes| bytes == b"\x01b\x02").unwrap();
     snapshot[at + 1..at + 3].copy_from_slice(&[key, number]);
     snapshot.into()
 }
 
-/// Regression: such a snapshot used to be accepted, and a later change made the store panic.
+/// Regression: a snapshot with invalid leases used to be accepted, and a later change made the
+/// store panic.
 #[test]
 fn a_snapshot_with_invalid_leases_does_no_harm() {
     let mut node = Node::default();
     let refused = restore(&mut node.store, &[snapshot_with_lease(b'b', 1)]).unwrap_err();
     assert!(refused.0.contains("two keys have the same lease"), "{refused}");
 
-    // The lease of a key that does not exist ends, and then the key is written.
+    // In this snapshot, a lease is attached to the missing key `c`. The lease ends, and then `c` is
+    // written.
     restore(&mut node.store, &[snapshot_with_lease(b'c', 2)]).unwrap();
     node.due(0, 1);
     for end in node.due(1000, 1) {

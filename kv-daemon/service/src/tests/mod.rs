@@ -1,6 +1,6 @@
-//! Tests of the service: formats do not change, the store agrees with a simple model, a snapshot
-//! and the rest of the log give the same store as the whole log, and calls report outcomes
-//! truthfully.
+//! Tests of the service. They check that formats do not change, that the store agrees with a simple
+//! model, and that calls report the true outcome of a write. They also check that restoring a
+//! snapshot and applying the rest of the log gives the same store as applying the whole log.
 
 mod backup;
 mod call;

@@ -1,5 +1,5 @@
-//! The simplest possible implementation of the store: a sorted map and the rules. The tests compare
-//! the real store with it.
+//! A reference model of the store, as simple as possible and built on a sorted map. The tests
+//! compare the real store with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -33,6 +33,7 @@ fn map_of(names: &[&str]) -> ShardMap {
     ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, members).unwrap()
 }
 
+/// The map that results from `change`, with all its moves completed.
 fn after(map: &ShardMap, change: Change) -> ShardMap {
     let mut next = map.clone();
     next.apply_plan(&map.plan(change).unwrap()).unwrap();
@@ -115,8 +116,9 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
     assert!(store.get(ours.as_bytes()).unwrap().is_some());
 }
 
-/// Regression (seed 15428): a restarted leader proposed such a transaction before it had applied
-/// the shard map, and the store deleted only this cluster's part of the range.
+/// Regression (seed 15428): a restarted leader proposed to delete a range that spans several
+/// clusters, before it had applied the shard map. The store then deleted only this cluster's part
+/// of the range.
 #[test]
 fn a_transaction_with_a_range_of_several_clusters_is_not_applied() {
     let map = map_of(&["a", "b"]);
@@ -144,7 +146,7 @@ fn keys_of_other_clusters_are_neither_read_nor_written() {
     assert_eq!(store.get(of_b.as_bytes()), Err(WrongCluster::Elsewhere));
     let put_of = |key: &str| Operation::Put { key: bytes(key), value: bytes("v") };
     let compare = |key: &str| Compare { keys: Keys::One(bytes(key)), test: Test::ABSENT };
-    let apart = |owners: &[(&str, &[&String])]| {
+    let spans_clusters = |owners: &[(&str, &[&String])]| {
         let keys = |keys: &[&String]| keys.iter().map(|key| bytes(key)).collect::<Vec<_>>();
         let owners = owners.iter().map(|(owner, of)| (id(owner), keys(of)));
         Reply::WrongCluster(WrongCluster::SeveralClusters(owners.collect::<BTreeMap<_, _>>()))
@@ -160,9 +162,18 @@ fn keys_of_other_clusters_are_neither_read_nor_written() {
     let (a, b, c) = (ours.as_str(), of_b.as_str(), of_c.as_str());
     let elsewhere = Reply::WrongCluster(WrongCluster::Elsewhere);
     assert_eq!(store.apply(&tx(&[b], &[b], &[])), elsewhere);
-    assert_eq!(store.apply(&tx(&[], &[a, b, b], &[])), apart(&[("a", &[&ours]), ("b", &[&of_b])]));
-    assert_eq!(store.apply(&tx(&[c], &[a], &[])), apart(&[("a", &[&ours]), ("c", &[&of_c])]));
-    assert_eq!(store.apply(&tx(&[], &[b], &[c])), apart(&[("b", &[&of_b]), ("c", &[&of_c])]));
+    assert_eq!(
+        store.apply(&tx(&[], &[a, b, b], &[])),
+        spans_clusters(&[("a", &[&ours]), ("b", &[&of_b])])
+    );
+    assert_eq!(
+        store.apply(&tx(&[c], &[a], &[])),
+        spans_clusters(&[("a", &[&ours]), ("c", &[&of_c])])
+    );
+    assert_eq!(
+        store.apply(&tx(&[], &[b], &[c])),
+        spans_clusters(&[("b", &[&of_b]), ("c", &[&of_c])])
+    );
     assert_eq!(store, before, "nothing was changed");
     let done = vec![OperationResult::Put { created: true, version: 1 }];
     assert_eq!(store.apply(&tx(&[a], &[a], &[])), succeeded(2, done));
@@ -332,8 +343,8 @@ fn a_forwarded_write_reports_its_true_outcome() {
     }
 }
 
-/// If the call used an older shard map than the store has, the store refuses the request, and the
-/// call then forwards the request to the new owner.
+/// If the call used an older shard map than the store has, the store refuses the request. The call
+/// then forwards it to the new owner.
 #[test]
 fn a_request_that_the_store_refuses_is_forwarded() {
     let first = map_of(&["a", "b"]);

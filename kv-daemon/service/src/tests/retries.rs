@@ -15,6 +15,7 @@ use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::Operation;
 use crate::store::shared::SharedStore;
 
+/// Adds the retry key `key` to a put or delete.
 fn once(request: Request, key: &str) -> Request {
     let retry_key = Some(bytes(key));
     match request {
@@ -39,7 +40,8 @@ fn a_repeated_write_is_carried_out_once() {
     let done = succeeded(2, vec![OperationResult::Put { created: true, version: 1 }]);
     assert_eq!(apply(&mut store, 1, &first), done);
     apply(&mut store, 2, &encoded(&delete("a")));
-    // The answer is the same, although the condition holds again.
+    // The write is not executed again, although its condition holds again. It gets its first
+    // answer.
     assert_eq!(apply(&mut store, 3, &first), done);
     assert_eq!((store.revision(), store.view().key_count()), (3, 0));
     let other = encoded(&once(put("a", "2"), "x"));

@@ -66,8 +66,8 @@ fn an_empty_store_can_be_restored() {
     assert_eq!((other.view().key_count(), other.revision(), other.view().bytes()), (0, 1, 0));
 }
 
-/// Values about as large as a piece (a chunk of the snapshot), or larger, are split, and no piece
-/// is too large.
+/// A value that does not fit into the current piece (a chunk of the snapshot) is split, so that no
+/// piece is too large.
 #[test]
 fn large_values_are_split_into_pieces_and_joined_again() {
     let sizes = [
@@ -128,7 +128,7 @@ fn readers_see_the_old_store_until_the_snapshot_is_complete() {
 fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
     let mut store = store_of(&[put("a", "xy"), put("b", "z")]);
     let with_history = pieces(store.snapshot()).remove(0);
-    // The same revisions, without a history.
+    // Raising the revisions by 0 drops the history and leaves the records as they are.
     store.raise_revisions(0);
     let good = pieces(store.snapshot()).remove(0);
     let changed = |good: &Bytes, at: usize, byte: u8| {
@@ -207,7 +207,7 @@ fn a_snapshot_must_begin_before_its_pieces_and_end() {
     store.restore(Restore::End).expect_err("an end without a beginning");
 }
 
-/// A restored value has a buffer of its own, of exactly its size.
+/// A restored value has its own buffer, with no spare capacity.
 #[test]
 fn restored_values_own_exactly_their_bytes() {
     // The values are large, because a short buffer cannot report whether it is shared; see
@@ -229,8 +229,8 @@ fn restored_values_own_exactly_their_bytes() {
 }
 
 proptest! {
-    /// A snapshot and the log after it give the same store as the whole log, no matter when the
-    /// snapshot was taken or where it was cut into pieces.
+    /// Restoring a snapshot and applying the rest of the log gives the same store as applying the
+    /// whole log, no matter when the snapshot was taken or where it was cut into pieces.
     #[test]
     fn a_snapshot_and_the_rest_of_the_log_equal_the_whole_log(
         commands in prop::collection::vec(any_command(), 0..30),

@@ -135,7 +135,8 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
     assert_eq!(store.apply(&failing.encode()), failed_compare(4, done));
 }
 
-/// As in etcd: a key that does not exist has version and revisions 0, but no value.
+/// As in etcd: the version and revisions of a missing key count as 0, and any compare of its value
+/// fails.
 #[test]
 fn a_compare_of_a_missing_key_or_an_empty_range() {
     let store = store_of(&[put("a/1", "x"), put("a/2", "y")]);
@@ -185,7 +186,7 @@ fn a_transaction_inside_another_has_compares_of_its_own() {
     assert_eq!((store.key_count(), store.revision()), (1, 3));
 }
 
-/// Results that are too large for an answer are refused before anything is changed.
+/// If the results are too large for an answer, the transaction is refused and changes nothing.
 #[test]
 fn a_transaction_with_too_large_results_changes_nothing() {
     let large = "v".repeat(LIST_BYTES_MAX / 2 + 1);

@@ -2,7 +2,7 @@
 //! log (appends). They carry the peer's requests and this node's answers. `endpoints.rs` checks the
 //! HTTP requests that open them.
 //!
-//! When a peer's process dies, the end of its streams is the first sign of it.
+//! If a peer's process dies, this node first notices because the peer's streams end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,8 +29,8 @@ use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Upgrade
 /// The maximum total size of the answers queued for a peer that is not reading them.
 const ANSWERS_BYTES_MAX: u64 = 1 << 20;
 
-/// When a disk sync blocks the log thread for longer than this, the `bulk` runtime takes over
-/// reading appends.
+/// When a disk sync blocks the log thread (the thread that reads appends) for longer than this, the
+/// `bulk` runtime (see `PeerThreads`) takes over the reading.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 impl Shared {
@@ -115,8 +115,9 @@ impl Shared {
         }
     }
 
-    /// Delivers control messages, which never wait for the disk. A leader sends them many times a
-    /// second, so this function also checks whether the log thread is stuck in a slow sync.
+    /// Delivers control messages, which never wait for the disk. Also checks whether the log thread
+    /// is stuck in a slow sync. This is a good place for that check, because a leader sends control
+    /// messages many times a second.
     fn deliver_control(self: &Arc<Self>, peer: &Peer, requests: Vec<Message>) {
         self.deliver(requests);
         let log_stream = lock(&peer.log_stream).upgrade();
@@ -180,8 +181,8 @@ pub(super) struct LogStream {
     /// A second handle to the connection, for reading on another runtime. `None` with TLS, where
     /// `reader` works on any runtime.
     socket: Option<std::net::TcpStream>,
-    /// When the log thread delivered appends and began to wait for their sync, in nanoseconds of
-    /// [`Shared::now`]. 0 while it does not wait.
+    /// When the log thread delivered appends and began to wait for their sync, in nanoseconds on
+    /// the clock of [`Shared::now`]. 0 while the thread is not waiting.
     syncing_since: AtomicU64,
     /// Notified when the log thread has finished waiting for a sync.
     sync_finished: Notify,

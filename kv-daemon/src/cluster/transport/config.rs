@@ -17,9 +17,9 @@ pub struct PeersConfig {
     /// The cluster that this node belongs to.
     pub cluster: ClusterId,
     /// How long to wait for a peer's answer. A stream opened by this node counts as lost if a
-    /// heartbeat is not answered within 5/4 of this time. Default: 400 ms; the server uses its
-    /// `--election-timeout`. With a smaller value, a busy peer is mistaken for a lost one. A larger
-    /// value delays reconnecting after a network failure.
+    /// heartbeat is not answered within 1.25 times this duration. Default: 400 ms; the server uses
+    /// its `--election-timeout`. With a smaller value, a busy peer is mistaken for a lost one. A
+    /// larger value delays reconnecting after a network failure.
     pub answer_timeout: Duration,
     /// How long the body of a single HTTP request may take to arrive. Default: 10 s. With a smaller
     /// value, snapshot chunks may never get through a slow network. A larger value lets unfinished

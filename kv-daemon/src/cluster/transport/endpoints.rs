@@ -1,9 +1,9 @@
 //! The HTTP endpoints under `/raft/`, for other nodes and for people with curl.
 //!
 //! A request's sender, receiver, cluster and protocol version are checked first. A refused request
-//! never reaches the Raft core. Nodes usually upgrade the connection to a stream of messages. A
-//! request can also contain a single message; the response then contains the core's answer.
-//! Malformed input causes neither a panic nor unbounded memory use.
+//! never reaches the Raft core. Nodes usually upgrade the connection to a stream of messages.
+//! Alternatively, a request can contain a single message; the response then contains the core's
+//! answer. Malformed input causes neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -96,9 +96,8 @@ impl Endpoints {
         let _ = self.inner.peers.set(peers);
     }
 
-    /// The last peer that addressed this node as a cluster member before this node had joined a
-    /// cluster. This usually means that this node belonged to that peer's cluster and has lost its
-    /// disk.
+    /// The last peer that sent a Raft request while this node had no cluster yet. Such a request
+    /// usually means that this node used to belong to the peer's cluster and has lost its disk.
     pub fn former_peer(&self) -> watch::Receiver<Option<PeerSpec>> {
         self.inner.former_peer.subscribe()
     }
@@ -209,7 +208,7 @@ impl PeerHeaders {
 
 impl Shared {
     /// Refuses a request whose headers show that it is not from a peer, or not for this node. The
-    /// headers are optional, because the sender named in each frame is checked too.
+    /// headers are optional, because each frame names its sender too, and that is checked later.
     fn check_headers(self: &Arc<Self>, headers: &PeerHeaders) -> Result<(), RequestRefused> {
         if let Some(protocol) = headers.protocol
             && protocol != PROTOCOL
@@ -269,10 +268,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Delivers the frame in the body to the core and responds with the answer. Large messages are
-    /// accepted only with a `kv-from` header, and one at a time for each sender. A second large
-    /// message cancels the first, because a peer sends the second only after giving up on the
-    /// first.
+    /// Delivers the frame in the body to the core and responds with the answer. Large messages
+    /// (appends and snapshot chunks above 64 KiB) are accepted only with a `kv-from` header, and
+    /// only one at a time from each sender. A second large message cancels the first, because a
+    /// peer sends the second only after giving up on the first.
     async fn answer_frame(
         self: &Arc<Self>,
         name: &str,
@@ -333,7 +332,7 @@ impl Shared {
         }
     }
 
-    /// Reads a whole body of at most this many bytes, within the time allowed for it.
+    /// Reads a whole body of at most `bytes_max` bytes, within `body_timeout`.
     async fn read_body(
         &self,
         body: BodyChunks,
@@ -414,7 +413,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     response
 }
 
-/// 204: the message was delivered and has no answer, or none came in time.
+/// 204: the message was delivered and has no answer, or the answer did not come in time.
 fn no_content() -> Response {
     let mut response = Response::default();
     *response.status_mut() = StatusCode::NO_CONTENT;

@@ -27,6 +27,7 @@ const KV_TO: HeaderName = HeaderName::from_static("kv-to");
 /// cluster is.
 pub(crate) const KV_ADDRESS: HeaderName = HeaderName::from_static("kv-address");
 
+/// The content type of a body that consists of binary frames.
 pub(crate) const FRAMES: HeaderValue = HeaderValue::from_static("application/x-bincode");
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -144,9 +145,9 @@ impl RequestRefused {
 /// The `detail` of an `application/problem+json` body from another node, or else the beginning of
 /// the body's text.
 pub(crate) fn detail_of(body: &[u8]) -> String {
-    const TEXT_MAX: usize = 600;
+    const CHARS_MAX: usize = 600;
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let detail = parsed.as_ref().and_then(|problem| problem.get("detail")?.as_str());
     let text = detail.map_or_else(|| String::from_utf8_lossy(body).into_owned(), str::to_owned);
-    text.chars().filter(|c| !c.is_control()).take(TEXT_MAX).collect()
+    text.chars().filter(|c| !c.is_control()).take(CHARS_MAX).collect()
 }

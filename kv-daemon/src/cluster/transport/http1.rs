@@ -35,7 +35,7 @@ pub(super) enum PeerError {
     /// temporary: a new member and the existing members may exchange messages before their logs
     /// list each other.
     NoAddress,
-    /// The peer runs, but takes no messages: it is joining the cluster, or stopping.
+    /// The peer is running but does not accept messages: it is joining the cluster, or stopping.
     NotReady(String),
     /// The peer cannot be reached, the connection failed, or the answer is not valid.
     Failed(String),

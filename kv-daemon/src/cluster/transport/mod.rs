@@ -1,5 +1,5 @@
-//! Messages and forwarded requests between the nodes of one cluster, all over the one port of each
-//! node.
+//! Messages and forwarded requests between the nodes of one cluster, all sent to the same port of
+//! each node.
 //!
 //! The Raft core passes its messages to [`PeersTransport`], which writes or queues each message and
 //! returns at once. Connections are opened when they are first needed and reopened when they fail:
@@ -18,8 +18,8 @@
 //!
 //! Two threads read the requests of peers: one takes control messages and never blocks, the other
 //! takes appends and blocks until they are synced. Answers from peers are read on a thread that
-//! also serves clients. With a single client, the thread that learns that a write is committed can
-//! therefore reply without waking another thread.
+//! also serves clients. So if there is only one client, the same thread learns that a write is
+//! committed and replies to the client, without waking another thread.
 //!
 //! Every Raft request can also be sent as a single HTTP request, for example with curl. The HTTP
 //! response then waits for the answer of the core (`pending_responses.rs`).

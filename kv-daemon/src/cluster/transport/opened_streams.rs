@@ -3,8 +3,8 @@
 //! closed together when one of them fails.
 //!
 //! Each begins as an HTTP/1.1 request for an upgrade, `GET /raft/control` or `GET /raft/log`. After
-//! the response `101` the connection carries frames. No message is sent before that, so a peer that
-//! refuses a stream has received none.
+//! the response `101` the connection carries frames. No message is sent before that response, so a
+//! peer that refuses a stream has received no message on it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,8 +32,8 @@ use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket,
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
 /// failure.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Streams that fail sooner than this count as a failed attempt, so the next attempt is delayed by
-/// a backoff.
+/// If the streams break within this time after they were opened, that counts as a failed connection
+/// attempt, so the next attempt is delayed by a backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The maximum total size of the queued control messages.
 const QUEUED_CONTROL_BYTES_MAX: u64 = 64 << 10;
@@ -62,8 +62,8 @@ enum StreamEnd {
 impl OpenedStreams {
     pub(super) fn new(config: &PeersConfig) -> OpenedStreams {
         let outgoing = |bytes_max| {
-            // Wait a quarter longer than `answer_timeout` (the election timeout), because a peer
-            // may answer late while it is busy.
+            // Wait 25 % longer than `answer_timeout` (the election timeout), because a peer may
+            // answer late while it is busy.
             Outgoing::new(config.cluster, bytes_max, config.answer_timeout * 5 / 4)
         };
         OpenedStreams {

@@ -31,8 +31,8 @@ pub(super) struct Peer {
     answer_writers: Mutex<[Option<Arc<MessageWriter>>; 2]>,
     /// The newest log stream that the peer has opened.
     pub(super) log_stream: Mutex<Weak<LogStream>>,
-    /// Counts how often the streams with this peer were replaced because it had stopped answering.
-    /// The connections for snapshots and forwarded requests may then still be stuck in TCP's
+    /// Counts how often a stuck stream to or from this peer was replaced by a new one. The
+    /// connections for snapshots and forwarded requests may then still be stuck in TCP's
     /// retransmission backoff, so their tasks watch this counter and close a stuck connection.
     pub(super) reconnects: watch::Sender<u64>,
     /// Counts the large messages that the peer has sent as single HTTP requests. A new message
@@ -40,7 +40,9 @@ pub(super) struct Peer {
     pub(super) large_messages: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_streams: Mutex<VecDeque<AbortHandle>>,
+    /// The next snapshot chunk to send to the peer.
     pub(super) next_chunk: NextChunk,
+    /// The client requests that this node forwards to the peer, in two queues by size.
     pub(super) small_requests: Arc<ForwardQueue>,
     pub(super) large_requests: Arc<ForwardQueue>,
     /// Which [`PeerTask`]s have been started.
@@ -66,9 +68,9 @@ pub struct PeerStats {
     pub id: NodeId,
     /// The time from a heartbeat to its answer, smoothed; `None` before the first answer.
     pub rtt: Option<Duration>,
-    /// Bytes of Raft messages written to its connections.
+    /// The number of bytes of Raft messages sent to the peer.
     pub sent_bytes: u64,
-    /// Failed connection attempts, requests and connections.
+    /// The number of failed connection attempts, failed requests and broken connections.
     pub errors: u64,
     /// Messages dropped because a queue was full or the peer could not be reached.
     pub dropped: u64,
@@ -82,7 +84,8 @@ pub struct PeerStats {
 
 impl Peer {
     pub(super) fn new(shared: &Shared, id: NodeId) -> Peer {
-        // A peer answers only after the whole request has arrived, and 64 MiB take a while.
+        // A peer answers only after the whole request has arrived, and sending a value of 64 MiB
+        // takes a while.
         const LARGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
         let (config, link) = (&shared.config, shared.link_to(id));
         let forward_queue =
@@ -107,6 +110,7 @@ impl Peer {
         }
     }
 
+    /// Counts an error and marks the peer as unreachable.
     pub(super) fn failed(&self, error: &str) {
         self.errors.fetch_add(1, Ordering::Relaxed);
         self.reachability.failed(error);
@@ -135,8 +139,8 @@ impl Peer {
         lock(&self.answer_writers)[kind as usize].clone()
     }
 
-    /// The peer has opened a stream: answers are sent there from now on, and its previous stream of
-    /// this kind is closed.
+    /// Call this when the peer has opened a stream. Answers are sent there from now on, and its
+    /// previous stream of this kind is closed.
     pub(super) fn set_answer_writer(&self, kind: StreamKind, writer: &Arc<MessageWriter>) {
         let previous = lock(&self.answer_writers)[kind as usize].replace(writer.clone());
         if let Some(previous) = previous {

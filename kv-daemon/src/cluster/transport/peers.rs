@@ -28,7 +28,7 @@ pub trait Core: Send + Sync + 'static {
     fn receive(&self, messages: Vec<Message>);
     /// Delivers messages from peers, and may block until the entries in them are synced.
     fn receive_and_sync(&self, messages: Vec<Message>);
-    /// Hints that the process of this peer has ended.
+    /// Tells the node that this peer's process seems to have ended.
     fn peer_down(&self, id: NodeId);
     /// The current members with their addresses.
     fn membership(&self) -> Membership;
@@ -99,8 +99,8 @@ impl Peers {
         lock(&self.shared.peers).values().map(|peer| peer.stats()).collect()
     }
 
-    /// The id of another cluster that has addressed this node as its member in the last 5 seconds.
-    /// Such a cluster retries about once a second.
+    /// The id of another cluster that has mistaken this node for one of its members in the last 5
+    /// seconds. Such a cluster retries about once a second.
     pub fn foreign_cluster(&self) -> Option<ClusterId> {
         let last = *lock(&self.shared.foreign_cluster);
         last.filter(|(_, at)| at.elapsed() < Duration::from_secs(5)).map(|(cluster, _)| cluster)

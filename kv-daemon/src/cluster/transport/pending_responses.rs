@@ -14,7 +14,7 @@ use crate::cluster::transport::shared::lock;
 /// How many HTTP handlers may wait at the same time, across all peers.
 const WAITING_MAX: usize = 1024;
 
-/// The waiting responses, by the sender and the id of the request.
+/// The HTTP handlers that wait for a reply of the core, keyed by the request's sender and id.
 #[derive(Default)]
 pub(super) struct PendingResponses {
     waiting: Mutex<BTreeMap<(NodeId, u64), oneshot::Sender<Message>>>,

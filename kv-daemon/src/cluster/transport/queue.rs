@@ -53,6 +53,7 @@ impl<T> SendQueue<T> {
         SendQueue { state: Mutex::new(state), items_max, bytes_max }
     }
 
+    /// Adds an item whose size is `bytes`.
     pub(super) fn push(&self, item: T, bytes: usize) -> Result<(), PushError> {
         let mut state = lock(&self.state);
         if state.is_closed {

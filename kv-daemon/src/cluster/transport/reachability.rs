@@ -1,8 +1,8 @@
 //! Whether a peer can be reached, and when to try again.
 //!
 //! The connections to a peer share one [`Reachability`]. After a success on one of them, the others
-//! retry at once. The log has one line when the peer is lost and one when it is back, however many
-//! attempts fail in between.
+//! retry at once. One line is logged when the peer becomes unreachable and one when it is back, no
+//! matter how many attempts fail in between.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::transport::shared::lock;
 
-/// The time from one attempt to the next after the first failure. It doubles with each further
-/// failure, up to `BACKOFF_MAX`.
+/// The delay between attempts after the first failure. It doubles with each further failure, up to
+/// `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// How many "not ready" answers in a row are tolerated before a warning is logged. A node that
@@ -39,7 +39,7 @@ struct State {
     /// How many attempts in a row have failed; at most 16.
     failures: u32,
     /// Whether the current outage has been logged.
-    is_reported: bool,
+    is_outage_logged: bool,
     /// When the latest attempt began.
     attempt_at: Instant,
     retry_at: Option<Instant>,
@@ -47,9 +47,9 @@ struct State {
     refusal: Option<String>,
     /// Whether any attempt has succeeded.
     has_connected: bool,
-    /// Whether the peer has sent anything since a probe last found it dead. A probe is a test
-    /// connection that checks whether the peer's process still runs.
-    has_received: bool,
+    /// Whether this node has heard from the peer since a probe last found the peer dead. A probe is
+    /// a test connection that checks whether the peer's process still runs.
+    has_heard_from_peer: bool,
     is_probing: bool,
     /// The state of the random number generator for the retry jitter.
     jitter: u64,
@@ -70,12 +70,12 @@ impl Reachability {
             peer_name,
             last_attempt: LastAttempt::None,
             failures: 0,
-            is_reported: false,
+            is_outage_logged: false,
             attempt_at: Instant::now(),
             retry_at: None,
             refusal: None,
             has_connected: false,
-            has_received: false,
+            has_heard_from_peer: false,
             is_probing: false,
             jitter: seed | 1,
         };
@@ -106,17 +106,17 @@ impl Reachability {
         }
     }
 
-    /// The peer has accepted a connection or answered a request.
+    /// Records that the peer has accepted a connection or answered a request.
     pub(super) fn succeeded(&self) {
         let mut state = lock(&self.state);
-        state.has_received = true;
+        state.has_heard_from_peer = true;
         if state.last_attempt == LastAttempt::Succeeded
             && state.refusal.is_none()
             && state.failures == 0
         {
             return;
         }
-        match (std::mem::take(&mut state.is_reported), state.has_connected) {
+        match (std::mem::take(&mut state.is_outage_logged), state.has_connected) {
             (true, _) => info!("peer {} can be reached again", state.peer_name),
             (false, false) => info!("connected to peer {}", state.peer_name),
             (false, true) => {}
@@ -130,10 +130,11 @@ impl Reachability {
         self.retry_now.notify_waiters();
     }
 
-    /// The peer has sent a request to this node, so the next attempt to reach it need not wait.
+    /// Records that the peer has sent a request to this node. The next attempt to reach the peer
+    /// then need not wait.
     pub(super) fn request_received(&self) {
         let mut state = lock(&self.state);
-        state.has_received = true;
+        state.has_heard_from_peer = true;
         if state.refusal.is_none() && state.retry_at.take().is_some() {
             state.failures = 0;
             drop(state);
@@ -141,24 +142,24 @@ impl Reachability {
         }
     }
 
-    /// An attempt failed, or an answer was not valid.
+    /// Records that an attempt failed, or that an answer was not valid.
     pub(super) fn failed(&self, error: &str) {
         self.failed_attempt(error, 0);
     }
 
-    /// The peer is running but does not accept messages, because it is still joining or is
-    /// stopping.
+    /// Records that the peer is running but does not accept messages, because it is still joining
+    /// or is stopping.
     pub(super) fn not_ready(&self, why: &str) {
         self.failed_attempt(why, NOT_READY_MAX);
     }
 
-    /// Records a failure and schedules the retry. The first `unreported_max` failures in a row are
+    /// Records a failure and schedules the retry. The first `unlogged_max` failures in a row are
     /// not logged.
-    fn failed_attempt(&self, error: &str, unreported_max: u32) {
+    fn failed_attempt(&self, error: &str, unlogged_max: u32) {
         let mut state = lock(&self.state);
-        if !state.is_reported && unreported_max <= state.failures {
+        if !state.is_outage_logged && unlogged_max <= state.failures {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
-            state.is_reported = true;
+            state.is_outage_logged = true;
         }
         state.last_attempt = LastAttempt::Failed(error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.failures)).min(BACKOFF_MAX);
@@ -170,12 +171,12 @@ impl Reachability {
         state.retry_at = Some(state.attempt_at + wait);
     }
 
-    /// Nothing was attempted, because the peer's address is not known yet.
+    /// Schedules a retry without counting a failure. Used when the peer's address is not known yet.
     pub(super) fn retry_soon(&self) {
         lock(&self.state).retry_at = Some(Instant::now() + BACKOFF_MIN);
     }
 
-    /// The peer refuses messages of this node, and explains why.
+    /// Records that the peer refuses this node's messages, with the peer's explanation.
     pub(super) fn refused(&self, explanation: String) {
         let mut state = lock(&self.state);
         if state.refusal.as_ref() != Some(&explanation) {
@@ -190,7 +191,7 @@ impl Reachability {
     /// it dead.
     pub(super) fn begin_probe(&self) -> bool {
         let mut state = lock(&self.state);
-        let is_needed = state.has_received && !state.is_probing;
+        let is_needed = state.has_heard_from_peer && !state.is_probing;
         state.is_probing |= is_needed;
         is_needed
     }
@@ -199,7 +200,7 @@ impl Reachability {
     pub(super) fn end_probe(&self, is_gone: bool) {
         let mut state = lock(&self.state);
         state.is_probing = false;
-        state.has_received &= !is_gone;
+        state.has_heard_from_peer &= !is_gone;
     }
 
     /// Whether the latest attempt succeeded; `None` before any attempt.

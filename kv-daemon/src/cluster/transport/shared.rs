@@ -21,14 +21,14 @@ use crate::cluster::transport::peers::{Core, Service};
 use crate::cluster::transport::pending_responses::PendingResponses;
 use crate::cluster::transport::{forwarding, opened_streams, snapshots};
 
-/// The maximum number of peers for which state is kept. A cluster has fewer members, but removed
-/// members count too until this node restarts.
+/// The maximum number of peers for which state is kept. A cluster has fewer members, but the state
+/// of a removed member is kept until this node restarts.
 const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 pub(super) struct Shared {
     pub(super) config: PeersConfig,
     pub(super) threads: PeerThreads,
-    /// Where [`Shared::now`] counts from.
+    /// The instant from which [`Shared::now`] counts.
     started_at: Instant,
     /// Unset until the Raft node has started.
     pub(super) core: OnceLock<Arc<dyn Core>>,
@@ -172,9 +172,9 @@ impl Shared {
         }
     }
 
-    /// Call this when a connection from or to the peer broke. If its process is gone, the core is
-    /// notified at once, so that a killed leader is replaced without waiting for the election
-    /// timeout.
+    /// Call this when a connection from or to the peer broke. If the peer's process is gone, the
+    /// core is notified at once, so that a killed leader is replaced without waiting for the
+    /// election timeout.
     pub(super) fn connection_broke(self: &Arc<Self>, peer: &Arc<Peer>) {
         if *self.stopping.borrow() || !peer.reachability.begin_probe() {
             return;

@@ -23,12 +23,13 @@ use crate::cluster::transport::http1::{OpenConnection, PeerError, full_body, ope
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 
-/// How long a chunk may take, including its answer. With a larger value, a lost connection delays
-/// the snapshot for longer. With too small a value, no chunk ever arrives over a slow network.
+/// How long it may take to send a chunk and receive its answer. With a larger value, a lost
+/// connection delays the snapshot for longer. With too small a value, no chunk ever arrives over a
+/// slow network.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// The newest chunk for a peer, if it was not sent yet.
+/// The newest chunk for a peer, if it has not been sent yet.
 #[derive(Default)]
 pub(super) struct NextChunk {
     chunk: Mutex<Option<Message>>,

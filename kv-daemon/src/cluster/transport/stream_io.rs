@@ -30,8 +30,8 @@ use crate::connection::timeouts::TimedStream;
 use kv_client::connect::prepare;
 use kv_client::stream::Stream;
 
-/// When more than this is queued, the sending thread leaves all of it to the writing task, because
-/// writing it would delay the next message, which may be a heartbeat.
+/// If more bytes than this are queued, the sending thread leaves them all to the writing task.
+/// Writing them itself would delay its next message, which may be a heartbeat.
 const DIRECT_WRITE_BYTES_MAX: u64 = 256 << 10;
 
 /// About how many bytes the writing task writes before it lets other tasks of its thread run.
@@ -68,11 +68,12 @@ pub(super) struct MessageWriter {
 struct State {
     outgoing: Outgoing,
     socket: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    /// Counts connections and disconnections, so that a task notices that its connection is gone.
-    connections: u64,
+    /// Incremented on each connect and disconnect, so that a writing task notices that its
+    /// connection is gone.
+    generation: u64,
     /// Wakes the task that runs [`MessageWriter::write_to`].
     waker: Option<Waker>,
-    /// Set to end that task.
+    /// When true, the writing task ends.
     closed: bool,
 }
 
@@ -131,7 +132,7 @@ impl UpgradedStream {
 
 impl MessageWriter {
     pub(super) fn new(outgoing: Outgoing) -> MessageWriter {
-        let state = State { outgoing, socket: None, connections: 0, waker: None, closed: false };
+        let state = State { outgoing, socket: None, generation: 0, waker: None, closed: false };
         let (sent_bytes, dropped) = (AtomicU64::new(0), AtomicU64::new(0));
         MessageWriter { state: Mutex::new(state), sent_bytes, dropped }
     }
@@ -173,7 +174,7 @@ impl MessageWriter {
         let _disconnect = DisconnectOnDrop { writer: self, connection };
         poll_fn(|context| {
             let mut state = lock(&self.state);
-            if state.closed || state.connections != connection {
+            if state.closed || state.generation != connection {
                 return Poll::Ready(io::Error::from(io::ErrorKind::ConnectionAborted));
             }
             match &mut state.waker {
@@ -192,11 +193,11 @@ impl MessageWriter {
     fn connect(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> u64 {
         let mut state = lock(&self.state);
         state.socket = Some(socket);
-        state.connections += 1;
-        state.connections
+        state.generation += 1;
+        state.generation
     }
 
-    /// Ends [`write_to`](MessageWriter::write_to), for good.
+    /// Closes the writer permanently, which makes [`write_to`](MessageWriter::write_to) return.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
@@ -214,7 +215,7 @@ impl MessageWriter {
     }
 
     fn disconnect_from(&self, state: &mut State) {
-        state.connections += 1;
+        state.generation += 1;
         state.socket = None;
         state.waker = None;
         self.dropped.fetch_add(state.outgoing.reset(), Ordering::Relaxed);
@@ -242,14 +243,14 @@ impl MessageWriter {
         let State { outgoing, socket: Some(socket), .. } = state else {
             return Poll::Ready(Ok(()));
         };
-        let mut polled = 0;
+        let mut total_written = 0;
         loop {
             let slices = outgoing.slices();
             if slices.is_empty() {
                 // Flush, because TLS buffers data too.
                 return Pin::new(&mut *socket).poll_flush(context);
             }
-            if POLL_BYTES_MAX <= polled {
+            if POLL_BYTES_MAX <= total_written {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -258,7 +259,7 @@ impl MessageWriter {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             outgoing.written(written);
-            polled += written;
+            total_written += written;
             self.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
         }
     }
@@ -274,7 +275,7 @@ struct DisconnectOnDrop<'a> {
 impl Drop for DisconnectOnDrop<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.writer.state);
-        if state.connections == self.connection {
+        if state.generation == self.connection {
             self.writer.disconnect_from(&mut state);
         }
     }
@@ -288,6 +289,7 @@ pub(super) struct MessageReader {
 /// Turns the bytes of a stream into messages.
 pub(super) struct MessageDecoder {
     incoming: Incoming,
+    /// Why the stream has ended; `None` while it is open.
     ended: Option<String>,
 }
 
@@ -299,8 +301,8 @@ impl MessageReader {
         MessageReader { socket, decoder: MessageDecoder { incoming, ended: None } }
     }
 
-    /// The next messages: all that have arrived together. Cancelling this loses no message. The
-    /// error is a human-readable reason why the stream has ended.
+    /// Waits for messages, and returns all that have arrived together. Cancel-safe: no message is
+    /// lost. The error is a human-readable reason why the stream has ended.
     pub(super) async fn next(&mut self) -> Result<Vec<Message>, String> {
         self.decoder.read_from(&mut self.socket).await
     }

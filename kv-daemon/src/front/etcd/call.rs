@@ -15,11 +15,11 @@ use kv_proto::status::{Code, Status};
 
 /// Above this size, responses and unary requests are encoded and decoded on a background thread.
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// The response of a unary call needs no memory reservation up to this size. So a lack of memory
-/// never keeps a client from learning that a plain write was applied.
+/// Up to this size, the response of a unary call needs no memory reservation. So even if memory is
+/// short, a client learns that a plain write was applied.
 const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
-const QUEUED_BYTES: usize = 512;
+const QUEUE_OVERHEAD_BYTES: usize = 512;
 /// How long a stream sleeps before it tries again to reserve memory.
 pub const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -27,7 +27,7 @@ pub const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
 pub trait Transport: Send {
     /// The next request; `None` after the last one. Nothing is lost if the future is dropped.
     fn receive(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
-    /// Waits while the client is behind with reading.
+    /// Sends a response. Waits if the client has not read the earlier ones yet.
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>>;
     /// Waits until the client has canceled the call.
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
@@ -43,8 +43,9 @@ impl<'a> Call<'a> {
     pub async fn serve(self) -> Result<(), Status> {
         let context = Arc::clone(&self.context);
         let mut result = (context.method.handler)(self).await;
-        // etcd clients abandon a stream after "no leader". Unless the client asked for that error
-        // with the `hasleader` header, report a timeout instead, so that it reopens the stream.
+        // etcd clients do not reopen a stream after the error "no leader", but they do after a
+        // timeout. So report a timeout, unless the client asked for "no leader" errors with the
+        // `hasleader` header.
         if context.method.is_stream && result == Err(Status::NO_LEADER) {
             result = context.check().and(Err(Status::TIMED_OUT));
         }
@@ -113,12 +114,12 @@ impl<'a> Call<'a> {
     }
 }
 
-/// About how much memory a message takes until it is sent. JSON is longer.
+/// About how much memory a message takes until it is sent. JSON counts as twice the protobuf size.
 fn memory_for(encoding: Encoding, message: &impl Message) -> usize {
-    QUEUED_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 2 }
+    QUEUE_OVERHEAD_BYTES + message.encoded_len() * if encoding == Encoding::Grpc { 1 } else { 2 }
 }
 
-/// `reservation` is dropped together with the returned bytes.
+/// Encodes a response. `reservation` is held until the returned bytes are dropped.
 async fn encode(
     context: &Context,
     message: impl Message,
@@ -126,8 +127,8 @@ async fn encode(
 ) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
     let encoded = async move { encoding.encode(&message) };
-    // Encode at once, without waiting for the connection's limit on slow calls: until it is
-    // encoded, the message takes more memory than its bytes will.
+    // Encode at once, without waiting for the connection's limit on slow calls: the message takes
+    // more memory before encoding than after.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
     with_reservation(bytes.into(), reservation)
 }

@@ -52,7 +52,7 @@ impl Connection {
         Connection { shared, caller, allowance, upload_allowance, login_allowance }
     }
 
-    /// An empty reservation for the bytes of the requests of a call.
+    /// An empty memory reservation, which a call grows as its request bytes arrive.
     pub fn request_memory(&self, method: &Method) -> Reservation {
         match method.role {
             Some(_) => self.upload_allowance.empty_reservation(),
@@ -122,20 +122,22 @@ impl Context {
         }
     }
 
-    /// Checks that the call may go on.
+    /// Checks that the call may continue. Fails if its token was revoked, the node is stopping, or
+    /// the call needs a leader and there is none.
     pub fn check(&self) -> Result<(), Status> {
         self.shared.check_token(self.access.as_deref())?;
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
-        if self.needs_leader && self.is_cut_off() {
+        if self.needs_leader && self.is_long_without_leader() {
             return Err(Status::NO_LEADER);
         }
         Ok(())
     }
 
-    /// Whether this node has had no leader for longer than an election takes.
-    fn is_cut_off(&self) -> bool {
+    /// Whether this node has had no leader for `LEADERLESS_MAX`, which is longer than an election
+    /// takes.
+    fn is_long_without_leader(&self) -> bool {
         let Some(serving) = self.shared.node.serving() else { return true };
         let (status, now) = (serving.handle.status(), serving.handle.now());
         status.leader().is_none()

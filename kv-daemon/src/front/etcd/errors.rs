@@ -1,4 +1,4 @@
-//! Gives each failure the code and the text that clients of etcd expect.
+//! Converts each failure to the status code and message that etcd clients expect.
 
 use carp::MemberId;
 

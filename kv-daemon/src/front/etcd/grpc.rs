@@ -28,8 +28,8 @@ use kv_client::grpc::{GRPC, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
 
-/// The approximate memory of a call, not counting its requests: its task, its stream, and a short
-/// response.
+/// The approximate memory for a call's task, its stream and a short response. Requests are counted
+/// separately.
 const CALL_BYTES: usize = 8 << 10;
 
 pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
@@ -71,7 +71,7 @@ async fn serve(
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
         drop(head);
         let _call_memory = context.reserve(CALL_BYTES)?;
-        // Some clients send their first request only after the headers of the response.
+        // Some clients send their first request only after they have received the response headers.
         if method.is_stream {
             context.check()?;
             responses.body()?;
@@ -80,7 +80,7 @@ async fn serve(
             context: &context,
             requests,
             buffer: BytesMut::new(),
-            begun: None,
+            waiting_since: None,
             request_memory: connection.request_memory(method),
             responses: &mut responses,
         };
@@ -96,7 +96,7 @@ struct GrpcStream<'a> {
     /// Received bytes that have not been taken as requests yet.
     buffer: BytesMut,
     /// When the call began to wait for the rest of the next request.
-    begun: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// The memory reservation for `buffer`, or for the request that was last taken from it.
     request_memory: Reservation,
     responses: &'a mut Responses,
@@ -115,9 +115,9 @@ impl GrpcStream<'_> {
             }
             None => {
                 let pause = self.context.shared.limits.body_timeout;
-                let begun = *self.begun.get_or_insert_with(Instant::now);
+                let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
                 let end = (Instant::now() + pause)
-                    .min(begun + time_allowed(self.buffer.len() as u64, pause));
+                    .min(waiting_since + time_allowed(self.buffer.len() as u64, pause));
                 timeout_at(end.into(), self.requests.data())
                     .await
                     .map_err(|_| BodyFault::TooSlow)?
@@ -139,7 +139,7 @@ impl Transport for GrpcStream<'_> {
             let bytes_max = self.context.method.request_bytes_max();
             loop {
                 if let Some(request) = take_frame(&mut self.buffer, bytes_max)? {
-                    self.begun = None;
+                    self.waiting_since = None;
                     if self.buffer.is_empty() {
                         // Free the buffer, which would otherwise stay as large as the longest
                         // request.
@@ -186,6 +186,7 @@ struct Responses {
 }
 
 impl Responses {
+    /// Returns the response body. The first call sends the response headers.
     fn body(&mut self) -> Result<&mut SendStream<Bytes>, Status> {
         let body = match self.body.take() {
             Some(body) => body,

@@ -40,8 +40,8 @@ async fn query(
     level: ReadLevel,
 ) -> Result<RangeResponse, Status> {
     let query = convert::query(&request)?;
-    // Wait until the store is fresh enough, but discard the view. Holding it while this call waits
-    // for its turn in the background would keep overwritten values in memory.
+    // Wait until the store is fresh enough, but discard the view. Holding the view while this call
+    // waits for a background thread would keep overwritten values in memory.
     context.view(level).await?;
     let (store, call) = (context.serving()?.store.clone(), Arc::clone(&context));
     let read = async move {
@@ -125,8 +125,8 @@ pub async fn compact(
         oldest = match context.ask(Request::Compact { revision }).await {
             Ok(Answer::Compacted { oldest: now }) if oldest < now => now,
             Ok(_) => return Err(internal()),
-            // A long history is compacted in steps. After the first step, the error must not be one
-            // that means "not applied".
+            // A long history is compacted in steps. If a step has already succeeded, report a
+            // timeout, because other errors would tell the client that nothing was applied.
             Err(_) if oldest_before < oldest => return Err(Status::TIMED_OUT),
             Err(status) => return Err(status),
         };

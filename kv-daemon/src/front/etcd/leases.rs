@@ -114,7 +114,7 @@ pub async fn list(
     }
 }
 
-/// `None` if there is no such lease.
+/// Renews or shows a lease, and returns its state. `None` if there is no such lease.
 async fn info(context: &Context, action: LeaseAction) -> Result<Option<LeaseInfo>, Status> {
     match ask(context, action).await {
         Ok(Answer::Lease(info)) => Ok(Some(info)),

@@ -21,8 +21,8 @@ use kv_proto::{
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
 use kv_service::store::Store;
 
-/// The backup bytes per response. With its header, a response stays short enough to be encoded on
-/// the connection's thread.
+/// How many bytes of a backup each response carries. With its header, a response stays short enough
+/// to be encoded on the connection's thread.
 const BLOB_BYTES: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
 pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
@@ -64,8 +64,8 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
 
 fn is_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
-    // Count the store as full within 1% of the quota: a write that would exceed the quota is
-    // refused, so the quota is rarely reached exactly.
+    // The store counts as full when less than 1 % of the quota is left. A write that would exceed
+    // the quota is refused, so the quota is rarely reached exactly.
     Ok(quota.may_exceed(quota.bytes_max / 100) || !context.serving()?.handle.status().disk_has_room)
 }
 

@@ -97,7 +97,8 @@ fn members(context: &Context) -> Vec<Member> {
     members.collect()
 }
 
-/// A node has exactly one address.
+/// Converts a member's URLs to `host:port`. There must be exactly one URL, because a node has only
+/// one address.
 fn address(urls: &[String]) -> Result<String, Status> {
     let [url] = urls else { return Err(Status::INVALID_URLS) };
     Ok(url.parse::<ServerUrl>().map_err(|_| Status::INVALID_URLS)?.authority().to_owned())

@@ -23,7 +23,7 @@ type Handler = for<'a> fn(Call<'a>) -> BoxFuture<'a, Result<(), Status>>;
 pub struct Method {
     /// `Service/Method`, as named in `etcd.proto`.
     pub name: &'static str,
-    /// The path for JSON, after `/v3/`.
+    /// The URL path in the JSON gateway, without the prefix `/v3/`.
     path: &'static str,
     /// The role that the token must have; `None` if no token is needed. Access to individual keys
     /// is checked by the handler.
@@ -126,8 +126,8 @@ fn unknown(code: Code) -> Status {
     Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists those that it does")
 }
 
-/// etcd's login. A user's password is that user's token, and is returned unchanged. So the returned
-/// token is valid on every node, and does not expire.
+/// etcd's login. The client sends its token as the password, and gets the same token back. So the
+/// result of a login is valid on every node, and does not expire.
 async fn authenticate(
     context: Arc<Context>,
     request: AuthenticateRequest,

@@ -1,4 +1,5 @@
-//! The API of etcd, version 3 (`docs/etcd.md`). It translates to requests of `kv-service`.
+//! The API of etcd, version 3 (`docs/etcd.md`). This module translates etcd calls to requests of
+//! `kv-service`.
 //!
 //! ```text
 //! grpc, gateway    turn an HTTP/2 stream or a JSON request into a call

@@ -25,11 +25,12 @@ use kv_service::request::{Answer, Expiry, Listed, OperationResult, Record};
 use kv_service::store::command::{Command, Compare, DEPTH_MAX, Field, Operation, Relation, Test};
 use kv_service::store::query::Query;
 
-/// The approximate memory that one compare or operation needs, counting all the forms that it is
-/// converted to.
+/// The approximate memory that one compare or operation needs, including the copies made while
+/// translating it.
 const OPERATION_BYTES: usize = 512;
 
-/// Which store results make up the response to one etcd operation.
+/// Describes which store results make up the response to one etcd operation. `reads_first` means
+/// that a read for `prev_kv` precedes the write.
 enum Layout {
     Get { key: Bytes },
     Query,
@@ -190,10 +191,10 @@ fn is_change(result: &OperationResult) -> bool {
     matches!(result, OperationResult::Put { .. } | OperationResult::Deleted { deleted: 1.. })
 }
 
-/// The results of a transaction, while they are translated.
+/// Translates the results of a store transaction to etcd responses, one result at a time.
 struct Results {
     rest: vec::IntoIter<OperationResult>,
-    /// The revision after the results that were taken so far.
+    /// The store's revision after the operations whose results have been translated so far.
     revision: u64,
     /// The revision after the whole transaction.
     last_revision: u64,
@@ -268,7 +269,7 @@ impl Results {
         Ok(*listed)
     }
 
-    /// Inside a transaction, a header has only the revision.
+    /// The header for the response to one operation of the transaction. It has only the revision.
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.revision as i64, ..Default::default() })
     }

@@ -31,7 +31,7 @@ pub async fn livez(mut context: RequestContext<'_>) -> Result<Response, Refused>
     })
 }
 
-/// `GET /readyz`: whether clients should be sent to this node. `?exclude=` skips checks,
+/// `GET /readyz`: whether clients should be sent to this node. `?exclude=` skips the named checks,
 /// `?noleader` skips the check for a leader, `?sync` adds a linearizable read, `?verbose` lists all
 /// checks.
 pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, Refused> {

@@ -1,5 +1,6 @@
-//! The body of `PUT /api/v1/kv/{key}`: JSON with the value in base64, as older programs send it.
-//! The paths below `/api/v1` have no handlers of their own ([`super::routes::find`]).
+//! The body of `PUT /api/v1/kv/{key}`: JSON with the value in base64, which is the format that
+//! older clients send. The paths below `/api/v1` have no handlers of their own:
+//! [`super::routes::find`] maps them to the normal routes.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -21,7 +21,7 @@ use raft_core::proposals::Outcome;
 use raft_core::types::Index;
 
 /// How often `show` checks whether this node has applied the checkpoint entry.
-const INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// `POST /cluster/digest`
 pub async fn begin(mut context: RequestContext<'_>) -> Result<Response, Refused> {
@@ -63,7 +63,7 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
             None if context.deadline <= Instant::now() => {
                 return Err(Failure::without_outcome(Reason::Deadline).into());
             }
-            None => sleep(INTERVAL).await,
+            None => sleep(POLL_INTERVAL).await,
         }
     };
     let revision = store.revision();

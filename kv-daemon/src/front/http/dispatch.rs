@@ -65,8 +65,9 @@ async fn answer<'a>(
         Err(refused) => Err(refused),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
-        // Tell the client whether a failed write was applied. If the problem has no outcome yet, it
-        // arose before the write was proposed. Only after an internal error is the outcome unknown.
+        // Tell the client whether a failed write was applied. A problem without an outcome arose
+        // before the write was proposed, so the write was not applied. The exception is an internal
+        // error, after which the outcome is unknown.
         let may_write = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
         if may_write && found.is_some_and(|(route, _)| route.accesses_keys) {
             let is_bug = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
@@ -121,7 +122,7 @@ fn dispatch<'a>(
     if let Some(caller) = caller {
         authorize(api, route.needed(method.as_str()), caller, headers, client)?;
     }
-    // This is checked only when a request arrives. Requests in progress are completed.
+    // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {
         return Err(Failure::without_outcome(Reason::ShuttingDown).into());
     }

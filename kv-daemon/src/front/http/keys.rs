@@ -104,8 +104,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(response)
 }
 
-/// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: reads of
-/// an old revision, which undo all changes since then, and writes of large values.
+/// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: writes of
+/// large values, and reads at an old revision, which go through all later changes.
 pub fn ask_in_background(
     context: &RequestContext<'_>,
     request: Request,
@@ -126,7 +126,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     };
     let condition = write_condition(&mut context)?;
     let origin = context.origin()?;
-    // Both cases share one `await`, because with two, holding `condition` across them would make
+    // Both cases share one `await`. Holding `condition` across two separate `await`s would make
     // this function's future larger.
     let read = match context.encoding {
         ValueEncoding::Text => Either::Left(context.body(context.node.value_bytes_max)),
@@ -284,7 +284,8 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
     let stale = match (named.as_deref(), stale, consistent) {
         (None, false, _) => false,
         (None, true, false) => true,
-        // Weaker levels such as `lease` are served as linearizable reads, which satisfy them too.
+        // Weaker levels such as `lease` are served as linearizable reads, which are at least as
+        // strong.
         (Some("linearizable" | "strong" | "l" | "lease" | "weak" | "default"), false, _) => false,
         (Some("stale" | "none" | "s"), _, false) => true,
         (Some(other), false, false) => {

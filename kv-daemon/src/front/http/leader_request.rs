@@ -30,8 +30,7 @@ pub struct LeaderRequest<'a> {
 
 impl LeaderRequest<'_> {
     /// Forwards the request to the leader, with the token from the client's `headers`. Returns
-    /// `None` if this node leads. If there is no leader, waits for one, at most
-    /// [`LEADER_WAIT_MAX`].
+    /// `None` if this node leads. If there is no leader, waits up to [`LEADER_WAIT_MAX`] for one.
     pub async fn forward(
         self,
         node: &KvNode,

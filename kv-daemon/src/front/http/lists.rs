@@ -115,7 +115,8 @@ async fn folder(
     Ok(response)
 }
 
-/// `Accept: application/x-ndjson`: all keys of a range as they are now, one JSON object per line.
+/// `Accept: application/x-ndjson`: streams all keys of a range, as of the start of the request,
+/// with one JSON object per line.
 async fn lines(
     context: RequestContext<'_>,
     query: ListQuery,

@@ -26,7 +26,7 @@ use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use kv_client::tls::ClientTls;
 use kv_service::request::{Failure, Outcome, Reason};
 
-const CHANGE_BYTES_MAX: u64 = 16 << 10;
+const BODY_BYTES_MAX: u64 = 16 << 10;
 /// Before a voter is removed, how long to wait for answers from the remaining voters.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const VOTERS_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -49,8 +49,8 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 }
 
 /// `POST /cluster/nodes`: adds the node at an address. Answers 200 if the node already has its
-/// final role (voter or read replica), otherwise 202. With `?wait`, the answer waits for the final
-/// role.
+/// requested role (voter or read replica), and 202 if it does not yet. With `?wait`, the answer is
+/// delayed until the node has that role.
 pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let (wait, hops) = take_flag_and_hops(&mut context, "wait")?;
     let (request, body): (AddRequest, Bytes) = json_body(
@@ -82,7 +82,7 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let admitted = admit(&hello, serving.cluster, membership, request.voter, silent_for);
     let (member, goal) = admitted.map_err(|why| refused("not-admitted", reply::sentence(&why)))?;
     if !request.voter && membership.is_voter(id) {
-        return Err(voter_stays());
+        return Err(cannot_demote_voter());
     }
     if let LearnerGoal::Replacement(old) = goal {
         log::warn!(
@@ -137,7 +137,7 @@ async fn update_member(
     let node_status = serving.handle.status();
     let id = find(&node_status, wanted)?;
     if request.voter == Some(false) && node_status.core.membership.is_voter(id) {
-        return Err(voter_stays());
+        return Err(cannot_demote_voter());
     }
     if let Some(address) = request.address {
         let identity = hello_at(&address, node.tls.nodes.as_deref()).await?.identity;
@@ -194,12 +194,12 @@ pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused
 }
 
 /// `POST /cluster/leader`: transfers leadership to the node named in the body (`{"id": "node2"}`).
-/// Without a body, the most up-to-date follower is chosen. Answers once that node leads, with its
-/// name and whether the leader has changed.
+/// Without a body, the most up-to-date follower is chosen. Answers once the chosen node is the
+/// leader. The answer has that node's name, and says whether the leader has changed.
 pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let hops = context.origin()?.hops;
-    let (request, body) = match context.body(CHANGE_BYTES_MAX).await?.bytes {
+    let (request, body) = match context.body(BODY_BYTES_MAX).await?.bytes {
         empty if empty.is_empty() => (TransferRequest::default(), empty),
         bytes => (parse_json(&bytes, r#"{"id":"node2"}"#)?, bytes),
     };
@@ -254,7 +254,7 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refus
     })
 }
 
-fn voter_stays() -> Refused {
+fn cannot_demote_voter() -> Refused {
     let detail = "A voter cannot become a read replica. Remove the node, and add it again as one.";
     refused("voter", detail.to_owned())
 }
@@ -269,7 +269,8 @@ async fn hello_at(address: &str, tls: Option<&ClientTls>) -> Result<Hello, Refus
     })
 }
 
-/// Returns whether this flag is set, and how many times the request has been forwarded.
+/// Returns whether the query parameter `flag` is set, and how many times the request has been
+/// forwarded. Refuses any other parameter.
 fn take_flag_and_hops(context: &mut RequestContext<'_>, flag: &str) -> Result<(bool, u8), Refused> {
     let is_set = context.params.take_flag(flag)?;
     context.refuse_more_params_or_conditions()?;
@@ -281,7 +282,7 @@ async fn json_body<T: DeserializeOwned>(
     context: &mut RequestContext<'_>,
     example: &str,
 ) -> Result<(T, Bytes), Refused> {
-    let bytes = context.body(CHANGE_BYTES_MAX).await?.bytes;
+    let bytes = context.body(BODY_BYTES_MAX).await?.bytes;
     Ok((parse_json(&bytes, example)?, bytes))
 }
 
@@ -360,9 +361,9 @@ async fn change(
     })
 }
 
-/// Waits until the member has its final role (voter or read replica), at most until `wait_until`.
-/// Does not wait if the member can get that role only after another node has been added. Responds
-/// with the member: 200 if it has its final role, otherwise 202.
+/// Waits until the member has its requested role (voter or read replica), but not beyond
+/// `wait_until`. Does not wait if the member can get that role only after another node has been
+/// added. Responds with the member: 200 if it has that role, otherwise 202.
 async fn response_to_change(
     node: &KvNode,
     serving: &Serving,

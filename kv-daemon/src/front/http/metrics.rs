@@ -8,16 +8,16 @@ use warp::http::{Method, StatusCode};
 use super::routes::{ROUTES, Route};
 use crate::observe::prometheus::{BUCKETS_MICROS, Histogram, Text};
 
-/// The methods that have counts of their own. All others are counted as `other`.
+/// The methods that are counted separately. All others are counted as `other`.
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS", "other"];
 
-/// The status codes that have counts of their own, sorted. All others are counted as 500.
+/// The status codes that are counted separately, in ascending order. All others are counted as 500.
 const CODES: [u16; 24] = [
     200, 201, 202, 204, 304, 307, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 414, 421, 422,
     429, 500, 503, 504, 507,
 ];
 
-/// Requests by route, method and status code.
+/// Counts requests by route, method and status code, and records their durations.
 #[derive(Debug)]
 pub struct HttpMetrics {
     requests: Vec<AtomicU64>,

@@ -1,4 +1,4 @@
-//! The HTTP API: from a connection to a handler and back.
+//! The HTTP API: routing, the request handlers, and their responses.
 
 pub mod admin;
 mod api_v1;

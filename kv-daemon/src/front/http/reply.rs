@@ -1,5 +1,5 @@
-//! Builds responses: values, text, JSON, and problems as `problem+json` (RFC 9457). `problem_of`
-//! maps each failure `Reason` to its status code.
+//! Builds responses: values, text, JSON, and errors ("problems") as `problem+json` (RFC 9457).
+//! `problem_of` maps each failure `Reason` to its status code.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -228,7 +228,7 @@ impl Problem {
                 .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"kv\", Bearer"));
         }
         if let Some(after) = self.retry_after {
-            // The header counts whole seconds; the body is exact.
+            // The header is rounded up to whole seconds; the body has the time in milliseconds.
             headers.insert(RETRY_AFTER, HeaderValue::from(after.as_millis().div_ceil(1000) as u64));
         }
         response
@@ -261,7 +261,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "too many requests at the same time",
             "Try again in a moment, and send fewer requests at a time.",
         )
-        .retry(SOON),
+        .retry(DEFAULT_RETRY_AFTER),
         Reason::Deadline => Problem::new(
             StatusCode::GATEWAY_TIMEOUT,
             "deadline",
@@ -422,11 +422,11 @@ fn problem_of(reason: Reason) -> Box<Problem> {
 }
 
 /// The default delay after which a client should retry.
-const SOON: Duration = Duration::from_millis(500);
+const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// 503: the same request may succeed soon.
 fn unavailable(kind: &'static str, title: &'static str, detail: impl Into<String>) -> Box<Problem> {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, kind, title, detail).retry(SOON)
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, kind, title, detail).retry(DEFAULT_RETRY_AFTER)
 }
 
 fn too_large(bytes_max: u64) -> Box<Problem> {

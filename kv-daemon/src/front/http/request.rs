@@ -32,7 +32,7 @@ use kv_service::request::{Failure, Outcome, RETRY_KEY_BYTES_MAX, Request};
 pub type Refused = Box<Problem>;
 
 /// How many key listings may be streamed as NDJSON at a time.
-const LONG_READS_MAX: usize = 4;
+const NDJSON_STREAMS_MAX: usize = 4;
 
 /// The state that all requests of this API share.
 pub struct HttpApi {
@@ -43,7 +43,7 @@ pub struct HttpApi {
     pub(super) event_streams: EventStreams,
     /// Whether the web page is served.
     pub has_ui: bool,
-    /// Requests by route, method and status.
+    /// Counts requests by route, method and status.
     pub metrics: HttpMetrics,
     /// The name of the node, for the header `KV-Served-By`.
     pub served_by: HeaderValue,
@@ -62,7 +62,7 @@ pub struct RequestContext<'a> {
     pub params: Params<'a>,
     /// The client does not wait for an answer after this time.
     pub deadline: Instant,
-    /// Whether JSON is to be indented.
+    /// Whether the client wants indented JSON (`?pretty`).
     pub pretty: bool,
     /// How values are written in the JSON of the request and of the response.
     pub encoding: ValueEncoding,
@@ -78,7 +78,7 @@ impl HttpApi {
         // and underscores.
         let served_by =
             HeaderValue::from_str(&shared.node.me.name).unwrap_or(HeaderValue::from_static("?"));
-        let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));
+        let long_reads = Arc::new(Semaphore::new(NDJSON_STREAMS_MAX));
         let (event_streams, metrics) = Default::default();
         HttpApi { shared, long_reads, event_streams, has_ui, metrics, served_by }
     }
@@ -102,7 +102,7 @@ impl<'a> RequestContext<'a> {
         Ok(access.check_range(&KeyRange::of_key(key))?)
     }
 
-    /// Refuses to read keys that the client may not use.
+    /// Refuses the request unless the client may use all keys in `range`.
     pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Refused> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_range(range)?))
     }
@@ -143,7 +143,8 @@ impl<'a> RequestContext<'a> {
             &self.api.shared.body_budget,
         );
         let body = read.await?;
-        // Check the token again: a body can take hours to arrive, and the token may be revoked.
+        // Check the token again: a body can take hours to arrive, and the token may have been
+        // revoked meanwhile.
         self.api.shared.check_token(self.access.as_deref())?;
         self.deadline += body.took;
         Ok(body)
@@ -205,8 +206,8 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, 
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 
-/// 500, for an answer of the wrong kind. Not a panic, because another node may have sent the
-/// answer.
+/// 500, for an `Answer` whose type does not match the request. Not a panic, because another node
+/// may have sent the answer.
 pub fn internal() -> Refused {
     let title = "internal error";
     Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", title, "This is a bug; report it.")

@@ -20,8 +20,8 @@ use crate::front::access::Role;
 use crate::observe::status;
 use crate::sharding::change::MapChange;
 
-/// The future that a handler returns. Boxed, so that the future of a request is small and all
-/// handlers have one type.
+/// The future that a handler returns. It is boxed so that all handlers have the same type, and so
+/// that the enclosing request future stays small.
 pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Result<Response, Refused>> + Send + 'a>>;
 
 type Handler = for<'a> fn(RequestContext<'a>) -> ResponseFuture<'a>;
@@ -30,7 +30,7 @@ type Handler = for<'a> fn(RequestContext<'a>) -> ResponseFuture<'a>;
 pub struct Route {
     /// `{...}` at the end matches the rest of the path.
     pub path: &'static str,
-    /// Another path of the same route; equal to `path` if there is none.
+    /// An alternative path for this route; equal to `path` if there is none.
     alias: &'static str,
     /// The length of `path` before the `{`.
     prefix_len: usize,
@@ -69,7 +69,7 @@ pub enum Needed {
     Node,
 }
 
-/// Every route also exists below this prefix. There, values in JSON are always base64.
+/// Every route is also served under this prefix, where JSON always encodes values as base64.
 pub const API_V1: &str = "/api/v1";
 
 /// All routes. They are searched in this order, so the most frequent one comes first.
@@ -178,7 +178,7 @@ pub static ROUTES: &[Route] = &[
         "to compare the data of all nodes",
         &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
     )
-    // Even GET is only for admins, because fetching a digest discards it.
+    // Even GET needs the admin role, because the node discards a digest once it is fetched.
     .users(Users::Admins)
     .timeout(Duration::from_secs(30)),
     Route::new(
@@ -307,6 +307,7 @@ impl Route {
         Route { alias, ..self }
     }
 
+    /// Marks the route as reading or writing keys, and allows every client to use it.
     const fn accesses_keys(self) -> Route {
         Route { accesses_keys: true, users: Users::Clients, ..self }
     }
@@ -337,7 +338,7 @@ impl Route {
         self.methods.iter().map(|(method, _)| *method)
     }
 
-    /// The handler of a method. HEAD uses that of GET, and hyper leaves out the body.
+    /// The handler of a method. HEAD uses the GET handler, and hyper leaves out the body.
     pub fn handler(&self, method: &str) -> Option<Handler> {
         let method = if method == "HEAD" { "GET" } else { method };
         self.methods.iter().find(|(name, _)| *name == method).map(|(_, handler)| *handler)

@@ -33,8 +33,8 @@ fn serve(mut context: RequestContext<'_>, file: Option<web::File>) -> Result<Res
     if !context.api.has_ui {
         return Err(not_found("This node was started with --no-ui."));
     }
-    // The page is not served under `/api/v1`, where values have an encoding that it does not
-    // expect.
+    // The page is not served under `/api/v1`, because values are base64 there and the page expects
+    // text.
     let file = file.filter(|_| matches!(context.encoding, ValueEncoding::Text));
     let file = file.ok_or_else(|| not_found("The web page is at /ui."))?;
     let content_type = HeaderValue::from_static(file.content_type());

@@ -44,7 +44,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How long to wait before trying again to reserve memory for an event.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -156,8 +156,8 @@ fn redirect(serving: &Serving, range: &KeyRange) -> Option<Moved> {
     serving.store.ownership()?.redirect(routing_key(range)?)
 }
 
-/// The refusal of a watch whose keys this cluster does not serve. A watch lasts too long to be
-/// forwarded.
+/// The error for a watch whose keys this cluster does not serve. Watches are long-lived, so they
+/// are not forwarded to the other cluster.
 fn moved(serving: &Serving, range: &KeyRange) -> Box<Problem> {
     let reason = redirect(serving, range).map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
     Failure::without_outcome(reason).into()
@@ -225,13 +225,14 @@ impl Events {
         }
     }
 
+    /// Converts a change to a server-sent event. First waits until memory can be reserved for it.
     async fn render(&mut self, event: &Event) -> sse::Event {
         let length = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
         let bytes = length(&event.record) + length(&event.previous);
         self.memory = loop {
             match self.api.shared.response_budget.reserve(bytes as u64) {
                 Ok(memory) => break memory,
-                Err(_) => tokio::time::sleep(MEMORY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
             }
         };
         let kind = if event.record.is_some() { "put" } else { "delete" };

@@ -3,26 +3,26 @@
 // Keys are arbitrary bytes. The page holds a key as a string with one character for each byte, so
 // that keys compare as they do in the store.
 
-/** Sends a request. Throws an error with the fields of the problem if it is refused. */
+/** Sends a request. If it is refused, throws an error with the fields of the error response. */
 export async function request(method, path, options = {}) {
   // With this header, the browser does not open its own dialog for a password.
   const headers = { "X-Requested-With": "fetch", ...options.headers };
   if (sessionStorage.token) headers.Authorization = `Bearer ${sessionStorage.token}`;
-  const doubt = method === "GET" ? "" : " The change may have been made.";
+  const outcomeWarning = method === "GET" ? "" : " The change may have been made.";
   const response = await fetch(path, { ...options, method, headers, cache: "no-store" })
-    .catch(() => { throw new Error(`The node does not answer.${doubt}`); });
+    .catch(() => { throw new Error(`The node does not answer.${outcomeWarning}`); });
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
   const { title = `status ${response.status}`, detail = "", outcome } = problem;
   const message = `${title[0].toUpperCase()}${title.slice(1)}. ${detail}`
-    + (outcome === "unknown" ? doubt : "");
+    + (outcome === "unknown" ? outcomeWarning : "");
   throw Object.assign(new Error(message), problem);
 }
 
 export const get = async path => (await request("GET", path)).json();
 export const send = (method, path, body) => request(method, path, { body: JSON.stringify(body) });
 
-/** Yields the name and the data of each server-sent event. `EventSource` cannot send a token. */
+/** Yields the name and data of each server-sent event. Unlike `EventSource`, it sends the token. */
 export async function* events(path, signal) {
   const { body } = await request("GET", path, { signal });
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();

@@ -48,8 +48,11 @@ function drawMember(member) {
       !voter && !becomes && action("Promote", promote)));
 }
 
-/** Describes the quorum after adding `change` voters, of which `answering` are reachable. */
-function afterwards(change, answering) {
+/**
+ * Describes the quorum after the number of voters changes by `change`, and the number of reachable
+ * voters by `answering`.
+ */
+function describeQuorumAfter(change, answering) {
   const { voters, up } = majority();
   if (voters.length === 1 && change === 1) {
     return "With two voters, neither could fail, so it gets its vote only together with a third.";
@@ -63,7 +66,7 @@ function afterwards(change, answering) {
 
 function add() {
   const text = "The node must be running. It gets a copy of all data, and votes when it has "
-    + `caught up. ${afterwards(1, 1)} A read replica never votes.`;
+    + `caught up. ${describeQuorumAfter(1, 1)} A read replica never votes.`;
   confirm("Add the node", text,
     ({ address, replica }) => send("POST", "cluster/nodes", { address, voter: !replica }),
     field("Address", "address", { placeholder: "localhost:8004" }),
@@ -73,7 +76,8 @@ function add() {
 function remove({ id, node_id, voter, role, reachable }) {
   const text = `${id} gets no more writes and stops serving clients. `
     + (role === "leader" ? "Another node becomes the leader. " : "")
-    + (voter ? afterwards(-1, reachable === false ? 0 : -1) : "The majority stays the same.");
+    + (voter ? describeQuorumAfter(-1, reachable === false ? 0 : -1)
+      : "The majority stays the same.");
   confirm(`Remove ${id}`, text, async () => {
     const { status } = await send("DELETE", `cluster/nodes/${node_id}?existing`);
     if (status === 202) throw new Error(`The removal of ${id} has begun, but is not complete yet.`);
@@ -81,7 +85,8 @@ function remove({ id, node_id, voter, role, reachable }) {
 }
 
 function promote({ id, node_id, reachable }) {
-  const text = `${id} votes when it has caught up. ${afterwards(1, reachable === false ? 0 : 1)}`;
+  const text = `${id} votes when it has caught up. `
+    + describeQuorumAfter(1, reachable === false ? 0 : 1);
   confirm(`Promote ${id}`, text, () => send("POST", `cluster/nodes/${node_id}/promote`));
 }
 

@@ -42,7 +42,10 @@ export const table = (headings, rows) => el("table",
   el("tr", headings.map(heading => el("th", heading))),
   rows.map(cells => el("tr", cells.map(cell => el("td", cell)))));
 
-/** Says what will happen, and calls `act` with the fields. A refusal is shown in the dialog. */
+/**
+ * Opens a confirmation dialog. If the user confirms, calls `act` with the values of the fields.
+ * If `act` fails, the dialog stays open and shows the error.
+ */
 export function confirm(title, text, act, ...fields) {
   const [refusal, submit] = [el("p.bad", { role: "alert" }), el("button.primary", title)];
   async function onsubmit(event) {

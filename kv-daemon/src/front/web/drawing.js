@@ -19,8 +19,9 @@ export const drawRole = role => el(`span.role.${role}`, role);
 
 /**
  * One row for each node, with the newest `columns` entries. A node has `name`, `role`, `term`,
- * the cursors `last`, `synced`, `committed` and `applied` if they are known, `termAt(index)`,
- * and perhaps `isMarked`. `footer` is one more row: a `title`, and `at(index)`.
+ * `termAt(index)`, optionally `isMarked`, and the log indexes `last`, `synced`, `committed` and
+ * `applied` if they are known. `footer` is an optional extra row: it has a `title`, and
+ * `at(index)` returns the content of each cell.
  */
 export function drawLogs(nodes, columns, footer) {
   const newest = Math.max(0, ...nodes.map(endOf));

@@ -24,11 +24,14 @@ function pathOf(key) {
   return `kv/${encodeKey(key)}`;
 }
 
-/** Without a leader, only this node's own state can be read. */
+/** Fetches a value. Without a leader it uses a stale read, because no other read would work. */
 const fetchValue = (key, rev) => request("GET",
   `${pathOf(key)}?${live.status.leader ? "" : "stale&"}${rev ? `rev=${rev}` : ""}`);
 
-/** Reads a version of a key. It has no `bytes` if too large, and no `text` if not editable. */
+/**
+ * Reads a version of a key. The result has no `bytes` if the value is too large to show, and no
+ * `text` if it cannot be edited as text.
+ */
 async function read(key, rev) {
   const response = await fetchValue(key, rev);
   const header = name => Number(response.headers.get(name)?.replace(/\D/g, ""));
@@ -75,7 +78,8 @@ export async function update() {
   const [checked, key] = [current, encodeKey(current.key)];
   const page = await get(`kv?keys&stale&start=${key}&end=${key}%00`).catch(() => null);
   if (checked !== current || current.isBusy || wantedKey !== current.key) return;
-  // A missing key was not deleted if this node lags behind, or if another cluster may own the key.
+  // A missing key counts as deleted, unless this node lags behind or another cluster may own the
+  // key.
   const revision = page?.items[0]?.revision ?? 0;
   const isNewer = current.revision < revision
     || (!revision && !page?.cluster && 0 < current.revision && current.revision <= page?.revision);
@@ -99,18 +103,18 @@ async function act(action) {
 }
 
 const write = (method, body, { key, revision, lease, ttl } = current) => act(async () => {
-  // A value that is written without its lease or time to live would never expire.
+  // Send the lease or time to live again. Otherwise the new value would never expire.
   const expiry = method !== "PUT" || !ttl ? "" : lease ? `&lease=${lease}` : `&ttl=${ttl}ms`;
   await request(method, `${pathOf(key)}?cas=${revision}${expiry}`, { body });
   if (wantedKey === key) await load(key, ["good", method === "PUT" ? "Saved." : "Deleted."]);
 });
 
-/** The confirmation is about the key and the revision that were shown when it was opened. */
+/** Asks before writing. The write uses the key and revision shown when the dialog opened. */
 function confirmWrite(title, what, method, body, seen = current) {
   confirm(title, `${keyText(seen.key)} ${what}.`, () => write(method, body, seen));
 }
 
-/** What was shown when the user began to choose a file. The key may change in the meantime. */
+/** The value of `current` when the file chooser opened. `current` may change while it is open. */
 let uploadFor = null;
 
 function uploadFile() {

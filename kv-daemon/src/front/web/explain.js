@@ -1,9 +1,9 @@
-// Says in plain words how the cluster is doing, and explains Raft with its data.
+// Says in plain words how the cluster is doing, and explains Raft using the cluster's live data.
 
 import { count, el, names } from "./dom.js";
 import { committed, live, majority } from "./live.js";
 
-/** The line at the top of every panel. */
+/** The one-line summary of the cluster's health at the top of every panel. */
 export function verdict() {
   const line = (mood, title, ...text) => el(`p.verdict.${mood}`, el("b", title), el("span", text));
   if (live.problem) {
@@ -60,7 +60,7 @@ export function whyWritesWait() {
         " saves what is left.")));
 }
 
-/** The steps of a write, for the "What am I looking at?" layer. */
+/** The steps of a write, for the "What am I looking at?" section. */
 export function raftInSteps() {
   const { id, leader, term, applied_index, last_log_index } = live.status;
   const { voters, quorum } = majority();

@@ -1,5 +1,5 @@
-// The Keys panel: the keys as a tree. Only the visible rows are drawn, and only they are read again
-// when the store changes, so the cost does not grow with the number of keys or writes.
+// The Keys panel: the keys as a tree. Only the visible rows are drawn, and reloaded when the store
+// changes. So the cost does not grow with the number of keys or writes.
 
 import { encodeKey, get, keyOfItem, keyOfText, keyText } from "./api.js";
 import { button, confirm, el, field, show } from "./dom.js";

@@ -12,7 +12,7 @@ export const live = {
   /** The newest entries of this node's log, without gaps. */
   entries: [],
   roles: [],
-  /** By node id: each member as it was when its log indexes were last known. */
+  /** Maps each node id to the latest status of that member that included its log indexes. */
   lastKnown: new Map(),
 };
 
@@ -36,7 +36,7 @@ const handlers = {
 /** Calls `changed` after each change. Reconnects until the token is refused. */
 export async function follow(changed) {
   while (live.problem?.status !== 401) {
-    // A browser opens only six connections to a node, so hidden tabs give theirs up.
+    // A browser opens only six connections to a node, so a hidden tab stays disconnected.
     while (document.hidden) await sleep(200);
     const stop = new AbortController();
     const stopIfSilent = () => setTimeout(() => stop.abort(), SILENCE_MAX_MS);
@@ -60,7 +60,7 @@ export async function follow(changed) {
   }
 }
 
-/** The voters, those that answer and those that do not, and how many more may fail. */
+/** The voters, split into `up` and `down`, the quorum, and `spare`: how many more may fail. */
 export function majority() {
   const { members, quorum, failure_tolerance } = live.status;
   const voters = members.filter(member => member.voter);

@@ -20,7 +20,7 @@ export const element = el("div", top,
     card("Newest entries", entries)),
   card("Elections", elections));
 
-/** The write that the user has tried: `{ began }`, and `mood` and `text` when it has ended. */
+/** The user's test write: `{ began }` while it runs, `{ mood, text }` once it has ended. */
 let attempt = null;
 
 export function update() {
@@ -31,7 +31,8 @@ export function update() {
       name: member.id, role: roleOf(member), term: member.term,
       termAt: index => (termAt(index) <= known.term ? termAt(index) : null),
       // The leader has every entry that it has sent to this node.
-      last: member.id === id || (member.id === leader && isInTerm()) ? last_log_index : null,
+      last: member.id === id || (member.id === leader && endsInCurrentTerm())
+        ? last_log_index : null,
       synced: known?.match_index, committed: known?.commit_index, applied: known?.applied_index,
     };
   });
@@ -48,11 +49,11 @@ export function update() {
 }
 
 /** Whether this node's log ends with an entry of the current term. */
-const isInTerm = () => live.entries.at(-1)?.term === live.status.term;
+const endsInCurrentTerm = () => live.entries.at(-1)?.term === live.status.term;
 
 /** The term of an entry. The status may already count entries that the page has not received. */
 function termAt(index) {
-  const isNewer = isInTerm() && live.entries.at(-1).index < index;
+  const isNewer = endsInCurrentTerm() && live.entries.at(-1).index < index;
   return isNewer ? live.status.term : live.entries.find(entry => entry.index === index)?.term;
 }
 
@@ -71,7 +72,7 @@ function describe(entry) {
     entry.bytes && el("span.dim", ` ${size(entry.bytes)}`)].flat();
 }
 
-/** Writes like a client program: it sends the write again as long as it was surely not applied. */
+/** Writes like a client program would: retries only if the write was definitely not applied. */
 async function tryWrite() {
   const began = Date.now();
   attempt = { began };

@@ -8,7 +8,7 @@ const [INTERVAL_MS, KEPT_MS] = [2000, 600000];
 const COLORS = ["var(--accent)", "var(--warn)", "var(--bad)"];
 
 export const element = el("div");
-/** For each interval: `from` and `at`, and the value of each line of the charts. */
+/** One point per interval: its start `from`, its end `at`, and the value of each chart line. */
 let points = [];
 
 export async function collect() {
@@ -111,7 +111,7 @@ function drawChart([name, title, format]) {
     el("div.axis", el("span", `${duration(span)} ago`), "now"), el("div.legend", lines.map(label)));
 }
 
-/** The next value above this one that is 1, 2 or 5 times a power of `base`. */
+/** A round number above `value`: 2, 5, 10 or 20 times a power of `base`. */
 function roundUp(value, base) {
   const power = base ** Math.floor(Math.log(value) / Math.log(base));
   return power * [2, 5, 10, 20].find(factor => value < factor * power);

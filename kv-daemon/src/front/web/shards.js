@@ -6,7 +6,7 @@ import { button, card, confirm, count, duration, el, field, number, show, size, 
 import { live } from "./live.js";
 
 const [POLL_MS, SAMPLES_MAX, MAP_PIXELS] = [1000, 20, 512];
-/** The first colors are those of Okabe and Ito, which color-blind people can tell apart. */
+/** The Okabe-Ito palette, whose colors color-blind people can tell apart. */
 const COLORS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442"];
 const colorOf = member => COLORS[member] ?? `hsl(${member * 137.5 % 360} 50% 45%)`;
 

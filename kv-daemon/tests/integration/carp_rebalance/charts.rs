@@ -11,10 +11,11 @@ use super::{Share, quantile};
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = WIDTH - 20.0;
 
-/// The number of points of a line in the timeline.
+/// The number of points on each line of the timeline chart.
 const POINTS: u32 = 60;
 
-/// A bar for the share of the keys that each change has moved, with a line at the ideal share.
+/// Draws one bar per map change, showing the fraction of keys it copied. A line marks the ideal
+/// fraction.
 pub fn shares(shares: &[Share], keys: usize) -> String {
     let text = format!(
         "{} keys. The line is the least that an even spread needs. A key that is written while it \
@@ -37,7 +38,7 @@ pub fn shares(shares: &[Share], keys: usize) -> String {
     svg.finish()
 }
 
-/// The rate of the writes and their latency from the start of the load until `end`. The time of the
+/// Draws the write rate and latency from the start of the load until `end`. The time of the
 /// rebalancing (`span`) is shaded.
 pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: usize) -> String {
     let text = format!(
@@ -84,7 +85,8 @@ pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: 
     svg.finish()
 }
 
-/// A bar for each bucket of the histogram, given by its upper bound in seconds and its count.
+/// Draws a histogram of how long moves paused writes. Each bucket is (upper bound in seconds,
+/// count).
 pub fn pauses(buckets: &[(f64, u64)]) -> String {
     let moves: u64 = buckets.iter().map(|(_, count)| count).sum();
     let text = format!(
@@ -116,7 +118,8 @@ fn titled(height: f64, title: &str, text: &str) -> Svg {
     svg
 }
 
-/// Draws lines with a common axis. Each has a class, and points that are a position and a value.
+/// Draws lines with a common axis. Each line is a CSS class and a list of (x coordinate, value)
+/// points.
 fn draw_lines(svg: &mut Svg, plot: Range<f64>, unit: &str, lines: &[(&str, Vec<(f64, f64)>)]) {
     let values = lines.iter().flat_map(|(_, points)| points).map(|(_, value)| *value);
     let y_of = value_axis(svg, plot, values.fold(1.0, f64::max), unit);
@@ -126,7 +129,7 @@ fn draw_lines(svg: &mut Svg, plot: Range<f64>, unit: &str, lines: &[(&str, Vec<(
 }
 
 /// Draws the grid for values from 0 to `highest` between the top and the bottom of a plot. Returns
-/// the function that gives the position of a value.
+/// a function that maps a value to its y coordinate.
 fn value_axis(
     svg: &mut Svg,
     plot: Range<f64>,

@@ -9,13 +9,14 @@
 //! |---|---|---|
 //! | `MOVE_KEYS` | the number of keys | 2000 |
 //! | `MOVE_NODES` | the number of nodes in each cluster | 1 |
-//! | `MOVE_LIMIT` | the speed limit, such as `64MiB`; 0 for none | that of a new map |
+//! | `MOVE_LIMIT` | the speed limit, such as `64MiB`; 0 for none | the default limit of a new shard map |
 //! | `MOVE_RATE` | writes per second; with 0, the clients write as fast as they can | 0 |
 //! | `MOVE_CLIENTS` | the number of clients if the rate is 0 | 4 |
-//! | `MOVE_DAEMON` | the path of another build of `kv-daemon` | |
-//! | `MOVE_CHARTS` | a directory for the charts of `docs/carp.md` | |
+//! | `MOVE_DAEMON` | the path of another build of `kv-daemon` | the build under test |
+//! | `MOVE_CHARTS` | where to write the charts for `docs/carp.md` | a temporary directory |
 //!
-//! For the charts, the new cluster then gets a higher weight and is drained again, without load.
+//! After the load has stopped, the test doubles the new cluster's weight and then drains it. The
+//! charts also show how many keys these two changes copy.
 
 mod charts;
 mod writers;
@@ -42,7 +43,8 @@ struct Share {
     change: &'static str,
     /// The share of all keys that were copied.
     copied: f64,
-    /// The least share that gives each cluster keys in proportion to its weight.
+    /// The smallest share that must move so that each cluster holds keys in proportion to its
+    /// weight.
     ideal: f64,
 }
 
@@ -83,7 +85,7 @@ fn a_fourth_cluster_is_added_while_clients_write() {
         span.end - span.start,
         copied_bytes as f64 / 1e6
     );
-    // The first fifth includes opening the connections.
+    // Skip the first fifth of the baseline period, in which the connections are opened.
     report(&samples, baseline / 5..span.start, span.clone(), span.end..end);
     let counts = pauses.iter().filter(|(_, count)| *count != 0);
     let counts = counts.map(|(bound, count)| format!("{count} up to {} ms", 1000.0 * bound));
@@ -127,7 +129,8 @@ fn fill(array: &Array, keys: usize) {
     }
 }
 
-/// Makes a change, and waits for the moves. Returns the map from when about half were done.
+/// Makes a change, and waits for the moves. Returns the map as it was when about half of the slots
+/// had moved.
 fn rebalance(array: &Array, change: Change) -> ShardMap {
     let epoch = array.begin(MapChange::Members(change));
     let halfway = wait_for("half of the slots have moved", || {
@@ -152,8 +155,8 @@ fn imported(array: &Array) -> (u64, u64) {
     (keys, progress.reports().map(|report| report.imported_bytes).sum())
 }
 
-/// The histogram of the pauses of all moves to a cluster: the upper bound of each bucket in
-/// seconds, and the number of pauses in it.
+/// The histogram of how long the moves to a cluster paused writes: the upper bound of each bucket
+/// in seconds, and the number of pauses in it.
 fn pauses(cluster: &Cluster) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> = Vec::new();
     for port in cluster.ports() {

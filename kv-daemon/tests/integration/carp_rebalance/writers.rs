@@ -18,7 +18,7 @@ use crate::support::random::Random;
 
 /// One write.
 pub struct Sample {
-    /// When it was due, counted from the start of the load.
+    /// When the write was scheduled to begin, counted from the start of the load.
     pub start: Duration,
     pub latency: Duration,
     /// Whether its key is one of those that move at some time during the rebalancing.
@@ -41,10 +41,11 @@ struct Shared {
 }
 
 impl Writers {
-    /// Starts to write the first `keys` keys of `kv bench`. `planned` says which of them will move.
+    /// Starts to overwrite the `keys` keys that `kv bench` has created. The map `planned` says
+    /// which of them will move.
     pub fn start(array: &Array, planned: &ShardMap, keys: usize) -> Writers {
-        // Do not repeat writes: the clusters have no room to keep so many answers for
-        // deduplication.
+        // Turn off `repeat_writes`: it makes the clusters store each answer for deduplication, and
+        // they have no room for so many.
         let settings = Settings { repeat_writes: false, ..array.client.settings().clone() };
         let shared = Arc::new(Shared {
             client: Client::new(settings),
@@ -72,7 +73,7 @@ impl Writers {
         self.shared.origin.elapsed()
     }
 
-    /// Waits for the writes that have begun, and returns all.
+    /// Waits for the writes that have begun, and returns the samples of all writes.
     pub fn stop(mut self, array: &Array) -> Vec<Sample> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -96,8 +97,8 @@ impl Shared {
         }
     }
 
-    /// Each write is a task of its own, so a write that waits delays no other. This runs on a
-    /// thread, because the timers of tasks are only exact to a millisecond.
+    /// Each write is a task of its own, so a write that waits delays no other. The pacing loop runs
+    /// on its own thread, because tokio's timers have a resolution of one millisecond.
     fn write_at_rate(self: Arc<Shared>, rate: usize) {
         let (mut random, mut writes) = (Random::new(0), JoinSet::new());
         for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {

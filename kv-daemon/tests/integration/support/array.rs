@@ -27,7 +27,7 @@ pub struct Array {
     pub clusters: Vec<Cluster>,
 }
 
-/// What to start.
+/// The number and size of the clusters to start.
 pub struct Shape {
     /// The number of clusters in the first shard map. With 0, there is no map.
     pub members: usize,
@@ -92,7 +92,7 @@ impl Array {
         self.clusters[cluster].ports()[0]
     }
 
-    /// A cluster as a member of weight 1.
+    /// The shard map entry for a cluster, with weight 1.
     pub fn member(&self, cluster: usize) -> Member {
         let ports = self.clusters[cluster].ports();
         let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}"));
@@ -155,7 +155,8 @@ impl Array {
         assert!(finished.is_some(), "timed out waiting for the moves: {last:#?}");
     }
 
-    /// Waits until the clusters together have this many keys, so that no copy is left over.
+    /// Waits until the clusters together have this many keys, which shows that no moved key is
+    /// still stored twice.
     pub fn wait_key_count(&self, keys: u64) {
         wait_until(&format!("the clusters together have {keys} keys"), || {
             let progress = self.runtime.block_on(self.client.moves());

@@ -1,5 +1,6 @@
-//! Drives a headless Chromium with the DevTools protocol: JSON messages that end with a zero byte,
-//! over two pipes. Clicks and keys are real input events, so a hidden element cannot be clicked.
+//! Drives a headless Chromium with the DevTools protocol. It uses two pipes, which carry JSON
+//! messages that each end with a zero byte. Clicks and keys are real input events, so a hidden
+//! element cannot be clicked.
 //!
 //! The environment variable `CHROMIUM` names the program, if it is not `chromium`. With `UPDATE=1`,
 //! the screenshots in `docs/web` are written again.
@@ -24,7 +25,7 @@ const FLAGS: &str = "--headless --remote-debugging-pipe --no-first-run --no-star
     --disable-extensions --disable-dev-shm-usage --disable-lcd-text --hide-scrollbars";
 
 /// How often a page is polled while waiting.
-const LOOK_INTERVAL: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// A running Chromium. It ends on drop.
 pub struct Browser {
@@ -179,7 +180,7 @@ impl Tab<'_> {
         let found = poll(|| {
             let value = Some(self.evaluate(expression)).filter(|it| !it.is_null() && *it != false);
             value.or_else(|| {
-                std::thread::sleep(LOOK_INTERVAL);
+                std::thread::sleep(POLL_INTERVAL);
                 None
             })
         });
@@ -254,7 +255,7 @@ impl Tab<'_> {
         }
     }
 
-    /// Chooses a file in the page's only field for files.
+    /// Selects a file in the page's only file input.
     pub fn choose_file(&self, path: &Path) {
         let expression = json!({"expression": "document.querySelector('[type=file]')"});
         let field = &self.call("Runtime.evaluate", expression)["result"]["objectId"];

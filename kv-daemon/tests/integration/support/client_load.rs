@@ -1,5 +1,5 @@
 //! Clients that read and write the same keys through the client library as fast as they can, while
-//! a test moves slots. Unlike in `load`, no request may fail.
+//! a test moves slots. Unlike in `load.rs`, no request may fail.
 //!
 //! Each cluster counts its own revisions, and keys move between clusters. So each key has a history
 //! of its own, which is checked as if it were a store with only this key.

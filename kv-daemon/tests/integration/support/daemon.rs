@@ -140,6 +140,7 @@ impl Daemon {
         &self.setup
     }
 
+    /// The process id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -151,8 +152,8 @@ impl Daemon {
         }
     }
 
-    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine this takes a
-    /// moment, in which the process can still answer requests.
+    /// Sends SIGSTOP and waits until all threads have stopped. On a busy machine the signal takes a
+    /// moment to act, and until then the process can still answer requests.
     pub fn freeze(&mut self) {
         self.signal(Signal::STOP);
         let id = WaitId::Pid(Pid::from_child(&self.child));

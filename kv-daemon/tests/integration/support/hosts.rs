@@ -77,11 +77,13 @@ impl Hosts {
         thread::scope(|scope| scope.spawn(work).join().expect("the work must not panic"))
     }
 
+    /// Disconnects host `i` from all other hosts.
     pub fn cut(&self, i: usize) {
         ip(&format!("-n {} link set port{i} nomaster", self.switch()))
             .expect("the host was connected");
     }
 
+    /// Reconnects host `i` after `cut`.
     pub fn heal(&self, i: usize) {
         ip(&format!("-n {} link set port{i} master br0", self.switch())).expect("the host exists");
     }

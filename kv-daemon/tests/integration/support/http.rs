@@ -56,6 +56,7 @@ impl<'a> Request<'a> {
         Request { body, ..Request::new("POST", target) }
     }
 
+    /// Sets the header lines.
     pub fn with(self, headers: &'a [&'a str]) -> Request<'a> {
         Request { headers, ..self }
     }

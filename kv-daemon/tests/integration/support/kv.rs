@@ -21,8 +21,8 @@ impl KvOutput {
     }
 }
 
-/// A command that runs `kv` with an empty environment. Requests get 100 s, because the default of
-/// 5 s can be too short on a busy machine.
+/// A command that runs `kv` with an empty environment. Requests get a timeout of 100 s, because the
+/// default of 5 s can be too short on a busy machine.
 pub fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     command.env_clear().stdin(Stdio::null());
@@ -53,7 +53,7 @@ pub fn kv_output(output: Output) -> KvOutput {
     KvOutput { code: output.status.code(), out: output.stdout, err }
 }
 
-/// Makes a token, and adds its line to the file.
+/// Creates a token with `kv token new`, which adds it to the token file. Returns the token.
 pub fn new_token(file: &str, name: &str, arguments: &[&str]) -> String {
     kv(&[&["token", "new", name, "--file", file], arguments].concat()).text().trim().to_owned()
 }

@@ -261,9 +261,9 @@ impl Client {
         let mut history = shared.history();
         let now = shared.now();
         let ending = match answer {
-            // Clients do not learn the log index of their requests. The time of the answer stands
-            // in for the index: both order a request after all requests that were answered before
-            // it began.
+            // Clients do not learn the log index of their requests. So the time of the answer is
+            // used instead. Like the index, it places a request after all requests that were
+            // answered before it began.
             Ok(answer) => Ending::Answered { answer, at: Index(now.0).into() },
             Err(outcome) => Ending::Failed { outcome: Some(outcome) },
         };

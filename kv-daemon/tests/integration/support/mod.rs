@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `http` | a client that sends exactly what a test wants to send |
 //! | `one_node` | a node in the test process |
-//! | `daemon`, `cluster` | processes of `kv-daemon`, and several of them that form a cluster |
+//! | `daemon`, `cluster` | a `kv-daemon` process, and a cluster of such processes |
 //! | `members` | adding and removing the members of such a cluster |
-//! | `load` | clients that read and write while nodes fail, and the check of all their answers |
+//! | `load` | clients that read and write while nodes fail, and a check of the answers they get |
 //! | `array`, `client_load` | clusters that share a shard map, and clients that test them |
-//! | `kv`, `fake_server` | runs of the program `kv`, and a server with scripted answers for it |
+//! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `browser` | a headless Chromium, for the web page |

@@ -10,7 +10,7 @@ use super::http::{Connection, Request, Response};
 use super::wait_until;
 
 /// The exit code for a data directory in use.
-const IN_USE: u8 = 11;
+const EXIT_CODE_DIR_IN_USE: u8 = 11;
 
 /// A single node in this process. Its data directory is deleted on drop.
 pub struct OneNode {
@@ -78,7 +78,7 @@ impl OneNode {
         // the previous server's threads may still hold the lock.
         wait_until("the directory is free", || {
             self.server = match self.runtime.block_on(Server::start(config.clone())) {
-                Err(exit) if exit.code == IN_USE => None,
+                Err(exit) if exit.code == EXIT_CODE_DIR_IN_USE => None,
                 started => Some(started.unwrap_or_else(|exit| panic!("{exit:?}"))),
             };
             self.server.is_some()

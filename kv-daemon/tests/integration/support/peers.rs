@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// Makes the fake core's answer to a message, if it has one.
+/// Builds the fake core's answer to a message, or returns `None` to leave it unanswered.
 pub type MakeAnswer = Box<dyn Fn(&Message) -> Option<Body> + Send + Sync>;
 
 pub struct Node {
@@ -45,7 +45,7 @@ pub struct FakeCore {
     make_answer: MakeAnswer,
     transport: Mutex<PeersTransport>,
     pub received: Mutex<Vec<Message>>,
-    /// When set, the next sync lasts until the sender of this channel is dropped.
+    /// When set, the next sync blocks until the sender of this channel is dropped.
     pub held_sync: Mutex<Option<Receiver<()>>>,
     /// The peers reported as gone.
     pub down: Mutex<Vec<NodeId>>,
@@ -65,8 +65,9 @@ pub fn listeners(count: usize) -> Vec<TcpListener> {
     (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect()
 }
 
-/// A membership of `n1`, `n2` ... at these listeners. The host name is `localhost`, which may
-/// resolve to several addresses (IPv4 and IPv6), although the nodes listen only on 127.0.0.1.
+/// A membership with one voter per listener: `node1`, `node2`, and so on. The host name is
+/// `localhost`, which may resolve to several addresses (IPv4 and IPv6), although the nodes listen
+/// only on 127.0.0.1.
 pub fn membership_at(listeners: &[TcpListener]) -> Membership {
     let member = |(at, listener): (usize, &TcpListener)| {
         let port = listener.local_addr().expect("a bound socket").port();

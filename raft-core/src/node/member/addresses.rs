@@ -30,14 +30,14 @@ const CALL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many calls to one address may be in progress. Each has a thread.
 const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// How many addresses are remembered. Removed members count too.
-const FOUND_MAX: usize = 4 * MEMBERS_MAX;
+const FOUND_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// The addresses that nodes have reported for themselves.
 #[derive(Default)]
 pub(super) struct FoundAddresses {
     /// Ordered from oldest to newest.
     nodes: Vec<Found>,
-    /// The last other cluster that mistook this node for one of its members.
+    /// The most recent foreign cluster that mistook this node for one of its members.
     foreign: Option<ClusterId>,
 }
 
@@ -66,7 +66,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let listed = status.and_then(|it| Some(it.core.membership.member(id)?.address.clone()));
         let nodes = &mut lock(&self.found).nodes;
         nodes.retain(|found| found.id != id);
-        if FOUND_MAX <= nodes.len() {
+        if FOUND_ADDRESSES_MAX <= nodes.len() {
             nodes.remove(0);
         }
         nodes.push(Found { id, address, listed });
@@ -107,7 +107,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
                     record_new_address(member, node, &status, is_silent);
                 }
                 calls.retain(|(_, thread)| !thread.is_finished());
-                for (address, expects_member) in to_call(member, &status, is_silent) {
+                for (address, expects_member) in addresses_to_call(member, &status, is_silent) {
                     if calls.iter().filter(|(it, _)| *it == address).count() < CALLS_PER_ADDRESS_MAX
                     {
                         let (thread, called) = (thread::Builder::new(), address.clone());
@@ -126,7 +126,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
 }
 
 /// The addresses to call, and whether a member is expected at each.
-fn to_call<S: StateMachine, T: MemberTransport>(
+fn addresses_to_call<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     status: &NodeStatus,
     is_silent: impl Fn(NodeId) -> bool,
@@ -139,10 +139,10 @@ fn to_call<S: StateMachine, T: MemberTransport>(
     if leader.is_none() {
         addresses.extend(member.peers.iter().map(|peer| (peer.address.clone(), false)));
     }
-    let is_missed = |id: &NodeId| leader.is_none() || (status.leads() && is_silent(*id));
+    let needs_call = |id: &NodeId| leader.is_none() || (status.leads() && is_silent(*id));
     let others = membership.members().map(|(id, _)| id).filter(|id| *id != member.me.node_id);
     let found = lock(&member.found);
-    let missed = others.filter(is_missed).filter_map(|id| found.address_of(id, membership));
+    let missed = others.filter(needs_call).filter_map(|id| found.address_of(id, membership));
     addresses.extend(missed.map(|address| (address, true)));
     addresses
 }

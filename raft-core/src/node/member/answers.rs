@@ -167,7 +167,7 @@ fn change<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer
     }
 }
 
-/// Returns the running node if its id is `leader` (the leader according to the sender).
+/// Returns the running node if this node is `leader`, the node that the sender believes to lead.
 fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
     member.node.get().filter(|node| node.id() == leader)
 }

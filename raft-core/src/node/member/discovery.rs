@@ -1,5 +1,5 @@
-//! How a node with a new directory finds its cluster: it sends hello requests (asking peers for
-//! their identity and state) and requests to be added. [`Bootstrap`] makes all decisions.
+//! How a node with a new directory finds its cluster: it sends hello requests, which ask peers for
+//! their identity and state, and it asks to be added. [`Bootstrap`] makes all decisions.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
@@ -15,7 +15,7 @@ use crate::state_machine::StateMachine;
 use crate::transport::MemberTransport;
 use crate::types::Time;
 
-/// The pause between two requests to be added.
+/// The pause before this node asks again to be added.
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a node waits for its peers before it warns. Most clusters form sooner.
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
@@ -55,7 +55,7 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
 ) -> Result<BootstrapDecision, OpenError> {
     let clock = member.clock;
     let votes = !matches!(options.discovery, Discovery::JoinAsReader(_));
-    // The channel stays small: only one hello per peer and one request to be added are in flight.
+    // The channel stays small: at most one hello per peer and one admission request are in flight.
     let (answers, answered) = mpsc::channel();
     let send = |request: Question<S, T>| {
         let (member, answers) = (Arc::clone(member), answers.clone());

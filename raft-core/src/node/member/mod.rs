@@ -1,8 +1,8 @@
 //! A node as a member of a cluster: it finds or forms the cluster, answers the requests of other
 //! nodes, and keeps track of their addresses.
 //!
-//! The rules are in `bootstrap`, which kv-daemon uses too. These files send the requests, read the
-//! clock, and write the decision.
+//! The rules are in `bootstrap`, which kv-daemon uses too. This module does the IO: it sends the
+//! requests, reads the clock, and writes the decision to disk.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -56,12 +56,13 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// waits `CHANGE_ANSWER_TIMEOUT` for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// Forwarding a batch to the leader times out after two election timeouts, but no sooner than this.
-/// One second is added per MiB. By then a hung leader has been replaced.
+/// The minimum timeout for forwarding a batch of commands to the leader. The timeout is two
+/// election timeouts (by then a hung leader has been replaced) or this, whichever is longer, plus
+/// one second per MiB.
 const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The size limit for an answer from another node. It also keeps our own answers small, since they
-/// may quote that node's error texts. The answer to a full batch of commands needs less than a
-/// fifth of this limit.
+/// The size limit for an answer from another node. The limit also keeps our own answers small,
+/// since they may quote another node's error text. The answer to a full batch of commands needs
+/// less than a fifth of this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -100,7 +101,7 @@ impl<S: StateMachine> Node<S> {
     /// | has data | the node continues; the members are those in its log | at once |
     /// | is new, like those of all other members | they form the cluster | when all of them have been started |
     /// | is new, with [`MemberOptions::join`] | the leader adds the node | when it is a member |
-    /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when it has replaced it |
+    /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
     ///
     /// So to form a cluster within one process, call this on one thread for each member. A new node
     /// gives up after [`MemberOptions::join_timeout`], and the error says what it has waited for.
@@ -223,8 +224,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         Ok(node)
     }
 
-    /// Waits until this node has the entry that adds it, and has taken the place of the voter that
-    /// it replaces. Until then the cluster could not afford to lose another node.
+    /// Waits until this node knows that its addition is committed. If it replaces a voter, also
+    /// waits until it has taken that voter's place. Until then the cluster could not afford to lose
+    /// another node.
     fn wait_until_joined(&self, node: &Handle<S>, timeout: Duration) -> Result<(), OpenError> {
         loop {
             let status = node.status();

@@ -45,8 +45,8 @@ pub enum Discovery {
 
 impl MemberOptions {
     /// For the first members of a cluster. Give every node the same list: the addresses of all
-    /// first members, including its own. The cluster forms when all have been started once; after
-    /// that a majority is enough. A list with only the node's own address forms a cluster of one,
+    /// first members, including its own. The cluster forms once all of them are running; after
+    /// that, a majority is enough. A list with only the node's own address forms a cluster of one,
     /// which others can join. If a node's own address is missing from its list, it is added
     /// automatically.
     ///
@@ -59,8 +59,8 @@ impl MemberOptions {
 
     /// For a node that is added to a running cluster. Pass the addresses of one or more members.
     /// The node gets all data, and then becomes a voter. Exception: a cluster with a single voter
-    /// promotes new nodes only once there are two, because a cluster of two voters stops when
-    /// either fails.
+    /// waits until two new nodes have caught up and promotes both together, because a cluster of
+    /// two voters stops when either fails.
     pub fn join(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Join(owned(members)))
     }

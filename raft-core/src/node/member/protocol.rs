@@ -12,7 +12,8 @@ use crate::node::submit::BATCH_COMMANDS_MAX;
 use crate::state_machine::Malformed;
 use crate::types::{ClusterId, LogPosition, NodeId};
 
-/// Variants are numbered in this order: add new ones at the end.
+/// A request to another member. The encoding numbers the variants in this order, so add new ones at
+/// the end.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Who are you? A sender that belongs to a cluster also identifies itself.
@@ -22,7 +23,8 @@ pub(super) enum Request {
     /// Remove a member. `leader` is the intended recipient; a different node may have taken over
     /// its address.
     Remove { leader: NodeId, id: NodeId },
-    /// Append the commands that follow, which have these lengths.
+    /// Append commands to the leader's log. Their bytes follow the encoded request, and `lengths`
+    /// gives the length of each.
     Place { leader: NodeId, lengths: Vec<u64> },
 }
 
@@ -38,7 +40,7 @@ pub(super) struct Caller {
 pub(super) enum Answer {
     Hello(FlatHello),
     Done,
-    /// The request was not carried out, and repeating it is of no use.
+    /// The request was not carried out, and repeating it will not help.
     Refused(String),
     /// The request may be repeated. If it was a batch, nothing of it was appended.
     NotNow(String),
@@ -123,7 +125,7 @@ impl From<Hello> for FlatHello {
 }
 
 impl FlatHello {
-    /// The hello, if it is within the limits.
+    /// Converts back to a `Hello`. Fails if it exceeds the size limits.
     pub(super) fn check(self) -> Result<Hello, String> {
         let FlatHello { identity, cluster, digest, set, peers, protocol, version } = self;
         let state =

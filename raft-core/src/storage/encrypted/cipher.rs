@@ -2,14 +2,15 @@
 //! independently. Pure functions that never access a file.
 //!
 //! HKDF derives the key of a file from the secret and the salt of the file, so equal sectors in two
-//! files look different. The tweak of a sector is its number in the file.
+//! files look different. XTS also takes a *tweak*, so that equal sectors in one file look
+//! different: the tweak is the sector's number in the file.
 //!
 //! *A sector of zeroes is stored as zeroes.* Recovery relies on this: a sector that never reached
-//! the disk reads as zeroes, even after decryption. Other contents are stored as zeroes only with a
-//! probability of 2^-4096.
+//! the disk reads as zeroes, even after decryption. The chance that any other sector encrypts to
+//! all zeroes is 2^-4096.
 //!
 //! XTS is implemented here because the existing XTS crate encrypts one block after the other. That
-//! takes ten times as long, because a processor can work on several blocks at once.
+//! is ten times slower than letting the processor work on several blocks at once.
 
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes256, Aes256Enc, Block};

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The head is a whole page, so page-aligned offsets in the contents are also page-aligned on disk.
-//! The last sector is always stored whole, filled with zeroes, and the length says where the
+//! The last sector is always stored whole, padded with zeroes, and the length says where the
 //! contents end. If only the used part of that sector were stored, a crash could destroy old bytes:
 //! the cipher works on blocks of 16 bytes, and an incomplete block cannot be decrypted.
 //!
@@ -83,7 +83,7 @@ impl EncryptedFile {
         Ok(self.cipher.get_or_init(|| FileCipher::new(&self.secrets.secret, &salt)))
     }
 
-    /// Makes sure that there is a salt, and that the contents may reach up to `end`.
+    /// Makes sure that the head has a salt, and a length of at least `end`.
     fn prepare_write(&mut self, end: u64) -> io::Result<()> {
         if self.cipher.get().is_some() && end <= self.length_min.get() {
             return Ok(());

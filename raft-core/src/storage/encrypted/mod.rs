@@ -58,9 +58,9 @@ pub struct EncryptedDisk {
 
 struct Secrets {
     secret: Vec<u8>,
-    /// The source of all salts.
+    /// The random seed from which all salts are derived.
     random: [u8; 32],
-    /// How many salts were made.
+    /// How many salts have been derived so far.
     salts: AtomicU64,
 }
 

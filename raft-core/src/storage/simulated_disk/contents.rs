@@ -30,12 +30,13 @@ pub(super) struct Sectors(Vec<(u64, Earlier)>);
 pub(super) struct File {
     /// Its newest name, for messages.
     pub(super) path: Arc<str>,
+    /// The contents as a process sees them, including unsynced changes.
     pub(super) live: Contents,
     pub(super) durable_len: u64,
     /// Sectors that the next sync makes durable, with their durable bytes.
     pub(super) dirty: Sectors,
     /// Sectors whose sync has failed, with their durable bytes. The new bytes can be read until the
-    /// cache drops them, but no later sync writes them.
+    /// page cache drops them, but no later sync writes them.
     pub(super) sync_failed: Sectors,
     /// What each sector contained before its last synced write, so that bit rot can restore stale
     /// data. Sectors that were all zero are left out.
@@ -49,14 +50,14 @@ pub(super) struct File {
 /// The bytes of a file. Only sectors into which something other than zeroes was written take
 /// memory.
 ///
-/// These sectors are stored in one vector, in the order of their first write. So there is one
-/// allocation for many sectors. A small log batch fills one of the eight sectors of its page, so a
+/// These sectors are stored in one vector, in the order of their first write. That avoids an
+/// allocation per sector. A small log batch fills only one of the eight sectors of its page, so a
 /// log of such batches needs only an eighth of its file size in memory.
 #[derive(Clone, Default)]
 pub(super) struct Contents {
     pub(super) len: u64,
-    /// For each sector its position in `stored`, plus one. 0, or no element, means a sector of
-    /// zeroes that is not stored.
+    /// Indexed by sector number: the sector's index in `stored`, plus one. A sector whose value is
+    /// 0 or missing is all zero and is not stored.
     positions: Vec<u32>,
     stored: Vec<Sector>,
 }
@@ -301,7 +302,7 @@ struct SectorPart {
     number: u64,
     /// Where in the sector the part begins.
     at: usize,
-    /// The part's position in the range.
+    /// Which bytes of the caller's buffer belong to this part.
     in_data: Range<usize>,
 }
 

@@ -1,17 +1,17 @@
 //! A random crash: everything durable survives, and chance decides what is left of the rest.
 //!
 //! A power failure can also tear a sector, so that it contains new bytes followed by old ones.
-//! The recovery of the log reports a torn sector as damage, unless the same batch (the records
-//! written with one sync) also lacks a whole sector: then recovery treats the batch as an
-//! interrupted write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole
-//! sectors, and never the first sector of a page, which may contain the header of a batch.
+//! The recovery of the log reports a torn sector as damage, with one exception: if the same batch
+//! (the records written with one sync) also lacks a whole sector, it counts as an interrupted
+//! write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole sectors,
+//! and never the first sector of a page, which may contain the header of a batch.
 
 use super::contents::{Contents, File, SECTOR_BYTES, SECTORS_PER_PAGE, Sector};
 use super::names::Tree;
 use super::rng::Rng;
 use super::state::State;
 
-/// How processes on a disk end.
+/// The kind of crash that ends the processes which use the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     /// Only the processes die. Everything that was written is still in the machine's cache: it can
@@ -19,8 +19,8 @@ pub enum Crash {
     /// their old bytes.
     Process,
     /// The machine loses power. Each unsynced sector and directory change survives or is lost. Some
-    /// sectors are torn, and a file may get a length between its old and its new one. Recovery
-    /// never has to report damage.
+    /// sectors are torn, and a file may get a length between its old and its new one. Recovery must
+    /// always succeed after such a crash.
     Power,
     /// Like [`Crash::Power`], but any unsynced sector may be torn or contain garbage. Recovery may
     /// have to report damage.
@@ -54,7 +54,7 @@ enum LossPattern {
     /// Keeps a random prefix of the items, as if later ones had not been written in time.
     KeepFirst,
     /// Keeps each item with this probability, in parts per million.
-    Each(u32),
+    KeepWithChance(u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,7 @@ const PPM: u64 = 1_000_000;
 pub(super) fn crash(state: &mut State, crash: Crash) -> CrashEffects {
     state.end_processes();
     match crash {
-        Crash::Process => drop_given_up(state),
+        Crash::Process => drop_sectors_of_failed_syncs(state),
         Crash::Power => power_failure(state, false),
         Crash::PowerAndDamage => power_failure(state, true),
     }
@@ -87,7 +87,7 @@ impl CrashEffects {
 
 /// After a failed sync the cache may drop the unsynced pages at any time. Reads then return the
 /// old, durable bytes. This drops those pages for a random half of the files.
-fn drop_given_up(state: &mut State) -> CrashEffects {
+fn drop_sectors_of_failed_syncs(state: &mut State) -> CrashEffects {
     let mut effects = CrashEffects::default();
     let rng = &mut state.random.crash;
     for file in state.files.values_mut().filter(|file| !file.sync_failed.is_empty()) {
@@ -148,7 +148,7 @@ fn contents_after_crash(
     let mut fates = pattern.choose(rng, file.dirty.len());
     // Sectors whose sync has failed were usually not written.
     let chance = if rng.coin() { 0 } else { 250_000 };
-    fates.extend(LossPattern::Each(chance).choose(rng, file.sync_failed.len()));
+    fates.extend(LossPattern::KeepWithChance(chance).choose(rng, file.sync_failed.len()));
     let fates: Vec<Fate> =
         fates.iter().map(|kept| if *kept { Fate::Kept } else { Fate::Dropped }).collect();
     let incomplete = fates.contains(&Fate::Dropped);
@@ -204,7 +204,7 @@ fn length_after_crash(file: &File, pattern: LossPattern, rng: &mut Rng) -> u64 {
     match pattern {
         LossPattern::LoseAll => old,
         LossPattern::KeepAll => new,
-        LossPattern::KeepFirst | LossPattern::Each(_) => match rng.below(3) {
+        LossPattern::KeepFirst | LossPattern::KeepWithChance(_) => match rng.below(3) {
             0 => old,
             1 => new,
             _ => {
@@ -230,7 +230,7 @@ impl LossPattern {
             0 | 1 => LossPattern::LoseAll,
             2 => LossPattern::KeepAll,
             3 => LossPattern::KeepFirst,
-            _ => LossPattern::Each(rng.below(PPM) as u32),
+            _ => LossPattern::KeepWithChance(rng.below(PPM) as u32),
         }
     }
 
@@ -240,7 +240,7 @@ impl LossPattern {
             LossPattern::LoseAll => 0,
             LossPattern::KeepAll => count as u64,
             LossPattern::KeepFirst => rng.below(count as u64 + 1),
-            LossPattern::Each(chance) => return (0..count).map(|_| rng.chance(chance)).collect(),
+            LossPattern::KeepWithChance(chance) => return (0..count).map(|_| rng.chance(chance)).collect(),
         };
         (0..count as u64).map(|at| at < first).collect()
     }

@@ -25,7 +25,7 @@ struct Lock {
 const FILE_BYTES_MAX: u64 = 1 << 40;
 
 impl SimulatedDisk {
-    /// The state, and the process that uses this handle.
+    /// Locks the disk's state, and returns it with the number of the process that uses this handle.
     fn state_and_process(&self) -> (MutexGuard<'_, State>, u64) {
         let state = self.state();
         let process = self.process.unwrap_or(state.newest_process);
@@ -198,7 +198,7 @@ impl OpenFile {
         let end = offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX);
         let Some(end) = end else { return Err(io::Error::from(io::ErrorKind::FileTooLarge)) };
         state.check_planned_faults(OpKind::Write)?;
-        if state.takes_fault(OpKind::Write, Failure::Partial) {
+        if state.fault_is_due(OpKind::Write, Failure::Partial) {
             let sectors = len.div_ceil(SECTOR_BYTES as u64);
             let whole = state.random.fault.below(sectors.max(1)) * SECTOR_BYTES as u64;
             write(state.file(self.inode), whole);

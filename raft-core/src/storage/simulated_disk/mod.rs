@@ -40,7 +40,7 @@ use super::disk::Disk;
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     shared: Arc<Shared>,
-    /// The process that uses this handle; `None`: the newest.
+    /// The simulated process that uses this handle; `None` stands for the newest process.
     process: Option<u64>,
 }
 
@@ -56,11 +56,11 @@ struct Shared {
 pub enum OpKind {
     /// `read_at` and `list`. They change nothing, so they are neither counted nor logged.
     Read,
-    /// `create`, of a file.
+    /// `create`, which creates a file.
     Create,
     /// `write_at` and `write_zeroes`.
     Write,
-    /// `sync`, of contents.
+    /// `sync`, which makes a file's contents durable.
     Sync,
     /// `rename`.
     Rename,
@@ -118,7 +118,8 @@ impl SimulatedDisk {
         self.state().end_processes();
     }
 
-    /// Removes everything, durably, and ends the processes on this disk. Planned faults remain.
+    /// Removes everything, durably, and ends the processes on this disk. Faults that are planned
+    /// for later operations stay planned.
     pub fn wipe(&self) {
         let mut state = self.state();
         state.pending.clear();

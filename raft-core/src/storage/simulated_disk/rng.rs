@@ -23,7 +23,8 @@ impl Rng {
         Rng { state }
     }
 
-    /// The stream of one subsystem of a run, by its name and, if there are several, its number.
+    /// The stream of the subsystem `name` in the run with the seed `root`. `number` distinguishes
+    /// subsystems with the same name, such as several disks.
     pub fn stream(root: u64, name: &str, number: u64) -> Rng {
         let mut z = root ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93);
         for byte in name.bytes() {
@@ -69,7 +70,7 @@ impl Rng {
         &items[self.below(items.len() as u64) as usize]
     }
 
-    /// A number from `low` to `high`, in which each order of magnitude is equally likely.
+    /// A number from `low` to `high`, drawn so that each order of magnitude is equally likely.
     pub fn log_uniform(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "`low` must not exceed `high`");
         let (from, to) = (((low + 1) as f64).ln(), ((high + 1) as f64).ln());
@@ -83,7 +84,7 @@ impl Rng {
         Duration::from_nanos(if low < high { self.range(low..high + 1) } else { low })
     }
 
-    /// A duration from `low` to `high`, in which each order of magnitude is equally likely.
+    /// A duration from `low` to `high`, drawn so that each order of magnitude is equally likely.
     pub fn log_uniform_duration(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.log_uniform(low.as_nanos() as u64, high.as_nanos() as u64))
     }

@@ -55,12 +55,12 @@ pub struct DamagedFile {
     pub offset: u64,
 }
 
-/// How the contents of a file are stored.
+/// How the contents of a file are stored on the disk: unchanged, or encrypted behind a header.
 #[derive(Clone, Copy)]
 pub struct StoredForm {
     /// The contents begin after this many bytes: a whole number of pages.
     pub head_bytes: u64,
-    /// Returns the contents of a stored file.
+    /// Turns the stored bytes of a file into its plain contents.
     pub decode: fn(&[u8]) -> Vec<u8>,
 }
 
@@ -115,8 +115,8 @@ pub(super) fn rot(state: &mut State, rot: Rot, kind: FileKind) -> Option<Damaged
             let last_batch: Vec<u64> =
                 chosen.in_use.iter().copied().filter(|it| chosen.proven_end <= *it).collect();
             let in_last_batch = !last_batch.is_empty() && rng.coin();
-            // A quarter of the other flips are in the header, which is small but identifies the
-            // file.
+            // A quarter of the other flips go to the header. It identifies the file, but is too
+            // small to be hit often by chance.
             let sector = match chosen.in_use.first() {
                 _ if in_last_batch => *rng.pick(&last_batch),
                 Some(header) if rng.below(4) == 0 => *header,
@@ -180,9 +180,9 @@ impl Candidate {
 
 /// See [`SimulatedDisk::intact_files`](super::SimulatedDisk::intact_files).
 pub(super) fn intact_files(state: &State, kind: FileKind, shorter_than: u64) -> Vec<String> {
-    let sound = undamaged_files(state, kind)
+    let intact = undamaged_files(state, kind)
         .filter(|(_, _, file)| file.is_durable() && file.live.len < shorter_than);
-    sound.map(|(path, ..)| path.clone()).collect()
+    intact.map(|(path, ..)| path.clone()).collect()
 }
 
 /// The files of this kind whose name is durable, and that are not damaged yet.
@@ -238,6 +238,7 @@ fn end_of_proven(segment: &Contents, stored_form: StoredForm) -> u64 {
     (stored_form.head_bytes + last) / SECTOR_BYTES as u64
 }
 
+/// The byte offset at which the last sector that is not all zero ends.
 fn end_of_use(contents: &Contents) -> u64 {
     contents.sectors_in_use().last().map_or(0, |(sector, _)| (sector + 1) * SECTOR_BYTES as u64)
 }
@@ -281,8 +282,9 @@ fn misdirection_sources(state: &State, target: (u64, u64)) -> Vec<(u64, u64, boo
             }
         }
     }
-    // A misdirected write never reaches its intended sector, so prefer sectors that may lose their
-    // last write. If there are none, the drive is assumed to have written to both places.
+    // A misdirected write never reaches its intended sector, which therefore keeps its old bytes.
+    // So prefer source sectors that may be reverted. If there are none, the drive is assumed to
+    // have written to both places.
     if sources.iter().any(|source| source.2) {
         sources.retain(|source| source.2);
     }

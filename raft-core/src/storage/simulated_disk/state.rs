@@ -18,15 +18,18 @@ pub(super) struct State {
     pub(super) files: BTreeMap<u64, File>,
     /// The last inode number that was used.
     pub(super) inodes: u64,
+    /// The files and folders as a process sees them.
     pub(super) live: Tree,
+    /// The files and folders as of the last sync of each folder.
     pub(super) durable: Tree,
     /// The changes that were applied to `live` but not yet to `durable`, oldest first.
     pub(super) pending: Vec<Change>,
     /// The newest process; the first is number 1.
     pub(super) newest_process: u64,
     /// Processes up to this one have ended.
-    ended: u64,
-    /// For each lock the process that holds it, and its note.
+    last_ended_process: u64,
+    /// By path of the lock file: the process that holds the lock, and the note that it has left for
+    /// others who try to lock it.
     pub(super) locks: BTreeMap<String, (u64, String)>,
     /// How many more operations may change the disk; `None`: no limit.
     pub(super) ops_left: Option<u64>,
@@ -88,7 +91,7 @@ impl State {
             durable: Tree::default(),
             pending: Vec::new(),
             newest_process: 1,
-            ended: 0,
+            last_ended_process: 0,
             locks: BTreeMap::new(),
             ops_left: None,
             has_stopped: false,
@@ -107,7 +110,7 @@ impl State {
 
     /// Ends every process: closes its files and releases its locks.
     pub(super) fn end_processes(&mut self) {
-        self.ended = self.newest_process;
+        self.last_ended_process = self.newest_process;
         self.newest_process += 1;
         self.locks.clear();
         (self.ops_left, self.has_stopped) = (None, false);
@@ -118,7 +121,7 @@ impl State {
     }
 
     pub(super) fn runs(&self, process: u64) -> bool {
-        self.ended < process
+        self.last_ended_process < process
     }
 
     /// Fails if this process has ended, or no more operations are allowed.
@@ -126,7 +129,7 @@ impl State {
         if self.ops_left == Some(0) {
             self.has_stopped = true;
         }
-        if self.has_stopped || !self.runs(process) { Err(gone()) } else { Ok(()) }
+        if self.has_stopped || !self.runs(process) { Err(process_ended_error()) } else { Ok(()) }
     }
 
     /// Begins an operation that changes the disk: counts and logs it. Fails if its process has
@@ -166,17 +169,17 @@ impl State {
 
     /// Fails if a fault was planned for this operation.
     pub(super) fn check_planned_faults(&mut self, kind: OpKind) -> io::Result<()> {
-        if self.takes_fault(kind, Failure::NoSpace) {
+        if self.fault_is_due(kind, Failure::NoSpace) {
             return Err(full());
         }
-        match self.takes_fault(kind, Failure::Error) {
+        match self.fault_is_due(kind, Failure::Error) {
             true => Err(io::Error::other(format!("input/output error: {kind:?} failed"))),
             false => Ok(()),
         }
     }
 
     /// Counts down the planned faults that match `kind` and `failure`. Returns whether one is due.
-    pub(super) fn takes_fault(&mut self, kind: OpKind, failure: Failure) -> bool {
+    pub(super) fn fault_is_due(&mut self, kind: OpKind, failure: Failure) -> bool {
         let mut fails = false;
         self.planned_faults.retain_mut(|fault| {
             if (fault.kind, fault.failure) != (kind, failure) {
@@ -200,7 +203,8 @@ impl State {
         self.room_for.is_some_and(|kind| is_snapshot == (kind == FileKind::Snapshot))
     }
 
-    /// Takes free bytes for a file that grows. Returns how many of `bytes` did not fit.
+    /// Uses up `bytes` of free space for a file that grows. Returns how many of `bytes` did not
+    /// fit.
     pub(super) fn take_free(&mut self, path: &str, bytes: u64) -> u64 {
         if self.has_room_for(path) {
             return 0;
@@ -313,6 +317,6 @@ pub(super) fn full() -> io::Error {
 }
 
 /// The error that every call returns after its process has ended. No other error has this kind.
-fn gone() -> io::Error {
+fn process_ended_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the process has ended")
 }

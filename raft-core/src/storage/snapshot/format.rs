@@ -27,10 +27,10 @@
 //! ```
 //!
 //! The body is the same on every node that has the snapshot: it is transferred unchanged, by byte
-//! offset. The header is different on each node. The digest in the meta is XXH64 with seed 0 of the
-//! whole body, footer included. Integers are little-endian. In all future formats the magic, the
-//! format, the length and the position of the CRC stay the same, so that a newer file is not
-//! mistaken for a damaged one.
+//! offset. The header is different on each node. The digest in the `SnapshotMeta` is XXH64 with
+//! seed 0 of the whole body, footer included. Integers are little-endian. In all future formats the
+//! magic, the format, the length and the position of the CRC stay the same, so that a newer file is
+//! not mistaken for a damaged one.
 
 use crate::codec;
 use crate::state_machine::PIECE_BYTES_MAX;
@@ -121,7 +121,7 @@ pub fn parse_file_name(name: &str) -> Option<LogPosition> {
     (file_name(position) == name).then_some(position)
 }
 
-/// Encodes the header, in whole pages. Its length depends only on the membership.
+/// Encodes the header, in whole pages. Its length depends only on `meta.membership`.
 pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
     let meta = codec::encode_snapshot_meta(meta);
     let length = (META_AT + meta.len()).next_multiple_of(PAGE_BYTES);

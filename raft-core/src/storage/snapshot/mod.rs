@@ -50,8 +50,8 @@ struct StoreInner {
 
 struct SendingFile {
     reader: SnapshotReader,
-    /// Whether a chunk after the first one was read.
-    has_begun: bool,
+    /// Whether a chunk at an offset above 0 was read.
+    is_past_first_chunk: bool,
 }
 
 /// How many files stay open for sending, so that they are not verified again for each chunk.
@@ -155,7 +155,7 @@ impl SnapshotStore {
         self.reader(position)?.verify()
     }
 
-    /// Checks that the snapshot which a mark in the log names is there and undamaged.
+    /// Checks that the snapshot described by `mark` exists and is undamaged.
     pub(super) fn verify_marked(&self, mark: &SnapshotMeta) -> Result<(), StorageError> {
         let describe = |path: &str| self.disk().describe(path);
         if !self.list()?.contains(&mark.position) {
@@ -184,7 +184,7 @@ impl SnapshotStore {
         // A follower may restart at offset 0 because it found damage. In that case do not reuse the
         // open file, so that it is verified again.
         let usable =
-            |file: &SendingFile| file.reader.meta() == meta && (offset != 0 || !file.has_begun);
+            |file: &SendingFile| file.reader.meta() == meta && (offset != 0 || !file.is_past_first_chunk);
         let mut read = || -> Result<Option<Bytes>, StorageError> {
             let mut file = match sending.iter().position(usable) {
                 Some(at) => sending.remove(at),
@@ -193,11 +193,11 @@ impl SnapshotStore {
                     if self.verify(meta.position)? != *meta {
                         return Ok(None);
                     }
-                    SendingFile { reader: self.reader(meta.position)?, has_begun: false }
+                    SendingFile { reader: self.reader(meta.position)?, is_past_first_chunk: false }
                 }
             };
             let data = file.reader.read_body(offset, length)?;
-            file.has_begun |= offset != 0;
+            file.is_past_first_chunk |= offset != 0;
             let is_last = offset.saturating_add(length) == meta.body_bytes;
             if data.is_some() && !is_last {
                 sending.push(file);

@@ -30,7 +30,7 @@ pub struct SnapshotReader {
     buffer: Vec<u8>,
     /// How many bytes of `buffer` were already consumed.
     used: usize,
-    /// The position in the body of the first unused byte.
+    /// The position in the body of the first byte that is not consumed yet.
     at: u64,
     pieces: u64,
     digest: XxHash64,
@@ -101,7 +101,7 @@ impl SnapshotReader {
     pub fn next_piece(&mut self) -> Result<Option<Bytes>, StorageError> {
         self.yield_if_large();
         let Some(record_length) = self.next_record()? else { return Ok(None) };
-        let piece = Bytes::copy_from_slice(&self.unused()[RECORD_HEAD_BYTES..record_length]);
+        let piece = Bytes::copy_from_slice(&self.unconsumed()[RECORD_HEAD_BYTES..record_length]);
         self.take_record(record_length);
         Ok(Some(piece))
     }
@@ -128,12 +128,12 @@ impl SnapshotReader {
             return Ok(None);
         }
         self.fill(RECORD_HEAD_BYTES, "a record")?;
-        match decode_record_head(self.unused()) {
-            Ok(RecordHead::Footer) => self.footer().map(|()| None),
+        match decode_record_head(self.unconsumed()) {
+            Ok(RecordHead::Footer) => self.check_footer().map(|()| None),
             Ok(RecordHead::Piece { len, crc }) => {
                 let record_length = RECORD_HEAD_BYTES + len;
                 self.fill(record_length, "a piece")?;
-                let computed = record_crc(&self.unused()[RECORD_HEAD_BYTES..record_length]);
+                let computed = record_crc(&self.unconsumed()[RECORD_HEAD_BYTES..record_length]);
                 if computed != crc {
                     let expected = format!("CRC {computed:08x} of a piece of {len} bytes");
                     return Err(self.damage(expected, format!("{crc:08x}")));
@@ -156,7 +156,8 @@ impl SnapshotReader {
         self.advance(record_length);
     }
 
-    /// Bytes of the body, unchecked; `None` beyond its end.
+    /// Reads a range of the body without checking it. `None` if the range goes beyond the body's
+    /// end.
     pub(super) fn read_body(
         &self,
         offset: u64,
@@ -175,9 +176,9 @@ impl SnapshotReader {
         Ok(Some(bytes.into()))
     }
 
-    fn footer(&mut self) -> Result<(), StorageError> {
+    fn check_footer(&mut self) -> Result<(), StorageError> {
         self.fill(FOOTER_BYTES, "the footer")?;
-        let Some(footer) = decode_footer(self.unused()) else {
+        let Some(footer) = decode_footer(self.unconsumed()) else {
             return Err(self.damage("a footer whose CRC holds".into(), "another CRC".into()));
         };
         let (pieces, digest) = (self.pieces, self.digest.finish());
@@ -196,13 +197,13 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn unused(&self) -> &[u8] {
+    fn unconsumed(&self) -> &[u8] {
         &self.buffer[self.used..]
     }
 
-    /// Makes sure that the buffer contains at least `need` unused bytes.
+    /// Makes sure that the buffer contains at least `need` unconsumed bytes.
     fn fill(&mut self, need: usize, what: &str) -> Result<(), StorageError> {
-        let have = self.unused().len();
+        let have = self.unconsumed().len();
         if need <= have {
             return Ok(());
         }

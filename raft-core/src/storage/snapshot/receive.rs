@@ -44,8 +44,8 @@ pub(super) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Creates the file and writes its header now, so that the disk cannot run out of room for the
-    /// header later.
+    /// Creates the file and writes its header now, so that a full disk cannot prevent writing the
+    /// header after the whole body has arrived.
     pub(super) fn begin(
         snapshots: &SnapshotStore,
         meta: &SnapshotMeta,

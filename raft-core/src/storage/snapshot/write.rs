@@ -41,8 +41,8 @@ impl SnapshotStore {
         assert!(membership.is_valid(), "a snapshot holds the membership in force: {membership}");
         let meta = SnapshotMeta { position, membership: membership.clone(), ..Default::default() };
         let tmp = TemporaryFile::create(self, format!("{SNAPSHOT_DIR}/own.tmp"))?;
-        // The header is written last, when length and digest of the body are known; its size is
-        // fixed.
+        // The header is written last, when the length and the digest of the body are known. The
+        // size of the header does not depend on them.
         let header_length = encode_header(self.owner(), &meta).len() as u64;
         Ok(SnapshotWriter {
             snapshots: self.clone(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::recorder::{Addresses, Recorder, reply_to};
-use super::{BrokenRule, ensure, eventually, returns};
+use super::{BrokenRule, ensure, eventually, run_with_timeout};
 use crate::membership::{Member, Membership};
 use crate::message::{Body, Message};
 use crate::node::lock;
@@ -17,9 +17,9 @@ use crate::write::SnapshotMeta;
 
 /// A message may be lost, so it is sent again after this time.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
-/// This many appends of 1 MiB are sent to a peer that has stopped reading. No queue should hold
-/// them all.
-const FLOOD: u64 = 1024;
+/// This many appends of 1 MiB are sent to a peer that has stopped reading. A bounded queue must
+/// drop some of them.
+const FLOOD_APPENDS: u64 = 1024;
 const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
 
 /// A `Recorder` (a fake node that records messages) with its transport. Dropping it ends both, as
@@ -95,10 +95,10 @@ fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
 }
 
 /// Blocks the thread that delivers appends to `two`, as a busy state machine would. Checks that
-/// `send` still returns, heartbeats still arrive, and queues stay bounded.
+/// `send` still run_with_timeout, heartbeats still arrive, and queues stay bounded.
 fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
     let command = Bytes::from(vec![7; 1 << 20]);
-    let flood = 100..100 + FLOOD;
+    let flood = 100..100 + FLOOD_APPENDS;
     two.0.is_held.store(true, Ordering::SeqCst);
     let first = message(99, append(&command));
     one.send_until("an append arrives", &first, || two.has_received(&first))?;
@@ -109,7 +109,7 @@ fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), 
     one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
     let arrived = lock(&two.0.received).iter().filter(|it| flood.contains(&it.id)).count();
     // A transport that delivers on the sender's thread has no queue.
-    ensure(!two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD, "queues are bounded")
+    ensure(!two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS, "queues are bounded")
 }
 
 impl Process {
@@ -127,7 +127,7 @@ impl Process {
 
     fn send(&self, rule: &str, messages: Vec<Message>) -> Result<(), BrokenRule> {
         let node = Arc::clone(&self.0);
-        returns(rule, move || node.send(messages))
+        run_with_timeout(rule, move || node.send(messages))
     }
 
     /// Sends a message until it has arrived at `other`, and the reply has arrived at `self`.
@@ -166,7 +166,7 @@ impl Drop for Process {
         self.0.is_held.store(false, Ordering::SeqCst);
         let node = Arc::clone(&self.0);
         // A transport that is stuck in `send` has already failed a check, so ignore the result.
-        let _ = returns("", move || {
+        let _ = run_with_timeout("", move || {
             let transport = lock(&node.transport).take();
             drop(transport);
         });

@@ -1,4 +1,5 @@
-//! Checks that a transport follows [the rules](super). Run it in a test of your own transport:
+//! Checks that a transport follows [the rules](super). Run these checks in a test of your own
+//! transport:
 //!
 //! ```
 //! use raft_core::transport::{TcpTransport, conformance};
@@ -73,7 +74,7 @@ fn ensure(holds: bool, rule: &str) -> Result<(), BrokenRule> {
     if holds { Ok(()) } else { Err(BrokenRule(rule.to_owned())) }
 }
 
-/// Waits until the condition holds.
+/// Waits until `holds` returns `true`. Reports `rule` as broken after `TIMEOUT`.
 fn eventually(rule: &str, mut holds: impl FnMut() -> bool) -> Result<(), BrokenRule> {
     let began = Instant::now();
     while !holds() {
@@ -85,7 +86,7 @@ fn eventually(rule: &str, mut holds: impl FnMut() -> bool) -> Result<(), BrokenR
 
 /// Runs `work` on another thread, so that a blocking transport is reported as a broken rule instead
 /// of hanging the test.
-fn returns<R: Send + 'static>(
+fn run_with_timeout<R: Send + 'static>(
     rule: &str,
     work: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, BrokenRule> {

@@ -15,7 +15,7 @@ use crate::transport::{Endpoint, Transport};
 use crate::types::{ClusterId, Index, NodeId};
 
 /// The request that is answered only once `Recorder::is_held` is cleared.
-pub(super) const SLOW: &[u8] = b"slow";
+pub(super) const SLOW_REQUEST: &[u8] = b"slow";
 
 pub(super) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
@@ -31,7 +31,7 @@ pub(super) struct Recorder {
     pub(super) received: Mutex<Vec<Message>>,
     pub(super) requests: Mutex<Vec<Bytes>>,
     pub(super) down: Mutex<Vec<NodeId>>,
-    /// While set, threads that deliver an append or the `SLOW` request are blocked.
+    /// While set, threads that deliver an append or `SLOW_REQUEST` are blocked.
     pub(super) is_held: AtomicBool,
     /// Whether `is_held` has ever blocked a thread.
     pub(super) has_held: AtomicBool,
@@ -97,7 +97,7 @@ impl Endpoint for Recorder {
     /// Answers with the bytes of the request in reverse order.
     fn answer(&self, request: Bytes) -> Bytes {
         lock(&self.requests).push(request.clone());
-        if request == SLOW {
+        if request == SLOW_REQUEST {
             self.wait_while_held();
         }
         request.iter().rev().copied().collect()

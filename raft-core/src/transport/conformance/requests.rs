@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::recorder::{Addresses, Recorder, SLOW};
-use super::{BrokenRule, CloseOnDrop, TIMEOUT, ensure, eventually, returns};
+use super::recorder::{Addresses, Recorder, SLOW_REQUEST};
+use super::{BrokenRule, CloseOnDrop, TIMEOUT, ensure, eventually, run_with_timeout};
 use crate::node::lock;
 use crate::transport::{MemberTransport, RequestError};
 
@@ -21,7 +21,7 @@ pub(super) fn check_requests<T: MemberTransport>(
     let ask = |request: &[u8], timeout| {
         let (transport, address) = (asking.0.clone(), address.clone());
         let request = Bytes::copy_from_slice(request);
-        returns("a request returns after its timeout", move || {
+        run_with_timeout("a request returns after its timeout", move || {
             transport.request(&address, request, timeout)
         })
     };
@@ -34,7 +34,7 @@ pub(super) fn check_requests<T: MemberTransport>(
     }
 
     node.is_held.store(true, Ordering::SeqCst);
-    let slow = ask(SLOW, Duration::from_millis(200));
+    let slow = ask(SLOW_REQUEST, Duration::from_millis(200));
     let meanwhile = is_answered(b"meanwhile");
     node.is_held.store(false, Ordering::SeqCst);
     let slow = slow?;
@@ -45,7 +45,7 @@ pub(super) fn check_requests<T: MemberTransport>(
     let is_first = |(at, request): (usize, &Bytes)| !arrived[..at].contains(request);
     ensure(arrived.iter().enumerate().all(is_first), "a request arrives at most once")?;
     let error_fits =
-        matches!(slow, Err(RequestError::NoAnswer(_))) || !arrived.contains(&SLOW.into());
+        matches!(slow, Err(RequestError::NoAnswer(_))) || !arrived.contains(&SLOW_REQUEST.into());
     ensure(error_fits, "`NotSent` means that the request never arrives")?;
 
     drop(asked);

@@ -8,7 +8,8 @@
 //! acceptor -> HMAC-SHA-256(secret, "acceptor" | both lines above)
 //! ```
 //!
-//! The opener proves itself first, so a stranger who connects gets nothing to guess the secret from.
+//! The opener sends its proof first. So a stranger who connects never receives an HMAC, which it
+//! could use to guess the secret offline.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -31,9 +32,9 @@ pub(super) enum Purpose {
     Requests,
 }
 
-/// A connection with one deadline for all its reads and writes. Slow bytes do not extend it.
-/// Callers read only when they expect bytes, so end of stream is an error.
-pub(super) struct Timed<'a> {
+/// A connection with one deadline for all its reads and writes. Bytes that trickle in do not extend
+/// the deadline. Callers read only when they expect bytes, so end of stream is an error.
+pub(super) struct DeadlineStream<'a> {
     stream: &'a TcpStream,
     began: Instant,
     timeout: Duration,
@@ -47,11 +48,11 @@ pub(super) fn open(
     timeout: Duration,
 ) -> io::Result<TcpStream> {
     let stream = connect(address, timeout)?;
-    let mut timed = Timed::new(&stream, timeout);
+    let mut timed = DeadlineStream::new(&stream, timeout);
     let ours = greeting(purpose, access)?;
     timed.write_all(&ours)?;
     let (theirs, _) = read_greeting(&mut timed)?;
-    compare(&ours, &theirs)?;
+    check_both_or_neither_have_secret(&ours, &theirs)?;
     #[cfg(feature = "secret")]
     if let Access::Secret(secret) = access {
         proof::write(&mut timed, secret, b"opener", [&ours, &theirs])?;
@@ -67,11 +68,11 @@ pub(super) fn accept(
     timeout: Duration,
 ) -> io::Result<Purpose> {
     stream.set_nodelay(true)?;
-    let mut timed = Timed::new(stream, timeout);
+    let mut timed = DeadlineStream::new(stream, timeout);
     let (theirs, purpose) = read_greeting(&mut timed)?;
     let ours = greeting(purpose, access)?;
     timed.write_all(&ours)?;
-    compare(&ours, &theirs)?;
+    check_both_or_neither_have_secret(&ours, &theirs)?;
     #[cfg(feature = "secret")]
     if let Access::Secret(secret) = access {
         proof::check(&mut timed, secret, b"opener", [&theirs, &ours])?;
@@ -96,7 +97,7 @@ fn greeting(purpose: Purpose, access: &Access) -> io::Result<Greeting> {
     Ok(greeting)
 }
 
-fn read_greeting(from: &mut Timed<'_>) -> io::Result<(Greeting, Purpose)> {
+fn read_greeting(from: &mut DeadlineStream<'_>) -> io::Result<(Greeting, Purpose)> {
     use Purpose::{Control, Log, Requests, Snapshots};
     let mut greeting = [0; GREETING_BYTES];
     from.read_exact(&mut greeting)?;
@@ -109,7 +110,7 @@ fn read_greeting(from: &mut Timed<'_>) -> io::Result<(Greeting, Purpose)> {
     }
 }
 
-fn compare(ours: &Greeting, theirs: &Greeting) -> io::Result<()> {
+fn check_both_or_neither_have_secret(ours: &Greeting, theirs: &Greeting) -> io::Result<()> {
     match ours[MAGIC.len() + 1] == theirs[MAGIC.len() + 1] {
         true => Ok(()),
         false => Err(io::Error::other("only one end has a secret: give all members the same")),
@@ -123,10 +124,10 @@ mod proof {
     use hmac::{Hmac, KeyInit, Mac};
     use sha2::Sha256;
 
-    use super::{Greeting, Timed};
+    use super::{Greeting, DeadlineStream};
 
     pub(super) fn write(
-        to: &mut Timed<'_>,
+        to: &mut DeadlineStream<'_>,
         secret: &[u8],
         role: &[u8],
         greetings: [&Greeting; 2],
@@ -135,7 +136,7 @@ mod proof {
     }
 
     pub(super) fn check(
-        from: &mut Timed<'_>,
+        from: &mut DeadlineStream<'_>,
         secret: &[u8],
         role: &[u8],
         greetings: [&Greeting; 2],
@@ -158,14 +159,14 @@ mod proof {
     }
 }
 
-impl Timed<'_> {
-    pub(super) fn new(stream: &TcpStream, timeout: Duration) -> Timed<'_> {
-        Timed { stream, began: Instant::now(), timeout }
+impl DeadlineStream<'_> {
+    pub(super) fn new(stream: &TcpStream, timeout: Duration) -> DeadlineStream<'_> {
+        DeadlineStream { stream, began: Instant::now(), timeout }
     }
 
     /// Calls `attempt` (a read or write) with the remaining time. Retries after a timeout or an
     /// interruption until the deadline has passed.
-    fn within(&self, mut attempt: impl FnMut(Duration) -> io::Result<usize>) -> io::Result<usize> {
+    fn retry_until_deadline(&self, mut attempt: impl FnMut(Duration) -> io::Result<usize>) -> io::Result<usize> {
         loop {
             let left = self.timeout.saturating_sub(self.began.elapsed());
             if left.is_zero() {
@@ -180,21 +181,21 @@ impl Timed<'_> {
     }
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut stream = self.stream;
         let read = |left| stream.set_read_timeout(Some(left)).and_then(|()| stream.read(buffer));
-        match self.within(read)? {
+        match self.retry_until_deadline(read)? {
             0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
             read => Ok(read),
         }
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stream = self.stream;
-        self.within(|left| stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes)))
+        self.retry_until_deadline(|left| stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes)))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! Accepts connections, reads the messages on them, and finds out whether a peer's process has ended
-//! when its connection breaks.
+//! Accepts connections and reads the messages on them. When a peer's connection breaks, it checks
+//! whether the peer's process has ended.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -24,7 +24,7 @@ use crate::types::NodeId;
 const CONNECTIONS_MAX: usize = 8 * MEMBERS_MAX;
 const READ_BYTES: usize = 64 << 10;
 /// A buffer that has grown beyond this is released once it is empty.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The pauses before each attempt to connect to a peer whose connection broke. A dying process may
 /// still accept connections for a moment after its existing connections broke.
 const PROBE_PAUSES_MILLIS: [u64; 4] = [0, 5, 20, 60];
@@ -156,7 +156,7 @@ fn read_messages(
             confirmed_at = Instant::now();
         }
         buffer.extend_from_slice(&chunk[..read]);
-        is_large |= KEPT_BYTES_MAX < buffer.len();
+        is_large |= KEPT_BUFFER_BYTES_MAX < buffer.len();
         let mut messages = Vec::new();
         loop {
             while buffer.starts_with(&PING) {

@@ -3,10 +3,10 @@
 //! A node listens on one port. Each connection begins with a handshake (`handshake.rs`), and then
 //! has one purpose:
 //!
-//! | connection | carries | file |
+//! | connections | what they carry | file |
 //! |---|---|---|
-//! | three to each peer | messages in one direction: votes and heartbeats, appends, snapshots | `sender.rs`, `listener.rs` |
-//! | as many as are needed at once | requests and their answers, one after the other | `requests.rs` |
+//! | three to each peer | messages in one direction: one connection for votes and heartbeats, one for appends, one for snapshots | `sender.rs`, `listener.rs` |
+//! | one for each concurrent request | a request, then its answer; reused for later requests | `requests.rs` |
 //!
 //! Each connection has its own thread at the receiver. Message connections also have a thread at
 //! the sender. This module contains no Raft logic.
@@ -48,9 +48,9 @@ use crate::node::lock;
 /// ```
 ///
 /// Heartbeats and votes have a connection of their own, so they never wait behind entries or
-/// snapshots. Queues are bounded, and every frame has a checksum. If a peer's process ends, that is
-/// noticed at once; if its machine or the network fails, after [`TcpOptions::timeout`]. Nothing is
-/// encrypted: see [`Access`].
+/// snapshots. Queues are bounded, and every frame has a checksum. The end of a peer's process is
+/// noticed at once. A failure of its machine or of the network is noticed after
+/// [`TcpOptions::timeout`]. Nothing is encrypted: see [`Access`].
 #[derive(Clone)]
 pub struct TcpTransport {
     shared: Arc<Shared>,
@@ -92,9 +92,9 @@ pub enum Access {
     ///
     /// The transport does **not** encrypt, and does not protect the bytes after the handshake.
     /// Whoever can read the traffic sees all data. Whoever can change or redirect it, or can listen
-    /// at a member's address, can take over a connection. And a stranger can still use up the
-    /// connections that a node accepts. If that matters, use a VPN such as WireGuard, or a
-    /// transport with TLS.
+    /// at a member's address, can take over a connection. And a stranger can still open so many
+    /// connections that the node accepts no more. If that matters, use a VPN such as WireGuard, or
+    /// a transport with TLS.
     #[cfg(feature = "secret")]
     Secret(Vec<u8>),
 }
@@ -112,7 +112,8 @@ struct Shared {
 
 /// How often the sender of messages pings, and checks that the receiver is still alive.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
-/// Sent between two frames. No frame begins like this, because its length would be 0.
+/// The bytes of a ping, sent between two frames. They cannot be mistaken for the start of a frame,
+/// because no frame has the length 0.
 const PING: [u8; 4] = [0; 4];
 
 impl TcpTransport {

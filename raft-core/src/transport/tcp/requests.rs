@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::Shared;
-use super::handshake::{self, Purpose, Timed};
+use super::handshake::{self, Purpose, DeadlineStream};
 use crate::codec::FRAME_BYTES_MAX;
 use crate::membership::MEMBERS_MAX;
 use crate::node::lock;
@@ -24,8 +24,8 @@ use crate::transport::RequestError;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the answering side waits for the whole next request, and to write an answer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Up to this many bytes of a record are copied into one buffer with its header, so that a short
-/// record takes only one system call.
+/// Up to this many bytes of a *record* (a request or an answer) are copied into one buffer with the
+/// record's header, so that a short record takes only one system call.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Idle connections for reuse, each with the peer's address and the time when it became idle.
@@ -51,7 +51,7 @@ pub(super) fn request(
         )
         .map_err(not_sent)?,
     };
-    let mut timed = Timed::new(&stream, timeout);
+    let mut timed = DeadlineStream::new(&stream, timeout);
     // If this fails, the end of the request was not written, so it can never be answered.
     write_record(&mut timed, request).map_err(not_sent)?;
     let answer =
@@ -65,11 +65,11 @@ pub(super) fn request(
 /// Answers the requests on an accepted connection until it ends.
 pub(super) fn answer_all(shared: &Shared, stream: &TcpStream) -> io::Result<()> {
     loop {
-        let request = read_record(&mut Timed::new(stream, SERVE_TIMEOUT))?;
+        let request = read_record(&mut DeadlineStream::new(stream, SERVE_TIMEOUT))?;
         let Some(node) = shared.node() else { return Ok(()) };
         let answer = node.answer(request);
         drop(node);
-        write_record(&mut Timed::new(stream, SERVE_TIMEOUT), &answer)?;
+        write_record(&mut DeadlineStream::new(stream, SERVE_TIMEOUT), &answer)?;
     }
 }
 

@@ -23,7 +23,7 @@ use crate::types::NodeId;
 
 /// The pause after a connection could not be opened, or broke.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// A sender without messages ends after this time.
+/// A sender thread exits after this long without messages.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The queues of all senders.
@@ -167,7 +167,7 @@ impl Sender {
             }
             if frames.is_empty() {
                 if is_due {
-                    handshake::Timed::new(&connection.stream, self.shared.options.timeout)
+                    handshake::DeadlineStream::new(&connection.stream, self.shared.options.timeout)
                         .write_all(&PING)?;
                     connection.stream.set_write_timeout(Some(PING_INTERVAL))?;
                 }

@@ -150,7 +150,7 @@ pub fn apply_on_leader(nodes: &[Handle<Ledger>], command: &str) -> usize {
     panic!("no leader applied the command in time");
 }
 
-/// Returns all commands of the node as one line, with a linearizable read.
+/// Returns all commands that the node has applied, as one line. Uses a linearizable read.
 pub fn ledger(node: &Handle<Ledger>) -> String {
     let line = |ledger: &Ledger| {
         let commands = ledger.commands.iter().map(|c| String::from_utf8_lossy(c).into_owned());

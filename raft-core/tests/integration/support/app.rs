@@ -10,6 +10,7 @@ use raft_core::types::{Index, LogPosition, Term};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct App {
     pub commands: Vec<(LogPosition, Bytes)>,
+    /// The commands read so far from the snapshot that is being restored.
     restored: Vec<(LogPosition, Bytes)>,
 }
 

@@ -59,9 +59,10 @@ pub struct Cluster {
     pub snapshots_taken: BTreeMap<u64, Result<SnapshotMeta, SnapshotFailure>>,
     pub transfers: BTreeMap<u64, Result<NodeId, TransferFailure>>,
     pub membership_changes: BTreeMap<u64, Result<LogPosition, MembershipFailure>>,
+    /// The commands of the proposals that have no answer yet.
     commands: BTreeMap<u64, Bytes>,
     /// The commit index when each read began. The read must not be answered from an older state.
-    read_floors: BTreeMap<u64, Index>,
+    committed_at_read_start: BTreeMap<u64, Index>,
     messages_sent: u64,
     /// The number of requests so far, which is also the number of the latest request.
     requests: u64,
@@ -89,7 +90,7 @@ impl Cluster {
             transfers: BTreeMap::new(),
             membership_changes: BTreeMap::new(),
             commands: BTreeMap::new(),
-            read_floors: BTreeMap::new(),
+            committed_at_read_start: BTreeMap::new(),
             messages_sent: 0,
             requests: 0,
         }
@@ -235,7 +236,8 @@ impl Cluster {
         }
     }
 
-    /// Compares an acknowledgement with the log of the leader that it is sent to.
+    /// If the message is an acknowledgement to the leader of its term, checks it against that
+    /// leader's log.
     fn compare_with_leader(&self, message: &Message) {
         let Some(leader) = self.nodes.get(&message.to) else { return };
         let leads = leader.replica.as_ref().is_some_and(|replica| {
@@ -266,7 +268,7 @@ impl Cluster {
             self.outcomes.insert(number, outcome);
         }
         for (ReadId(number), read) in work.reads {
-            let floor = self.read_floors.remove(&number).expect("each request has one answer");
+            let floor = self.committed_at_read_start.remove(&number).expect("each request has one answer");
             let is_old = read.is_ok_and(|index| index < floor);
             assert!(!is_old, "{id} reads at {read:?}, but {floor} was committed before");
             lines.push(format!("{id} {}", print::read(number, &read)));
@@ -332,7 +334,7 @@ impl Cluster {
         any
     }
 
-    /// Removes a message from the messages in transit.
+    /// Removes the message with this number from `wire`, and returns it.
     pub fn take(&mut self, number: u64) -> Option<Message> {
         let at = self.wire.iter().position(|flight| flight.number == number)?;
         Some(self.wire.remove(at).message)
@@ -431,6 +433,7 @@ impl Cluster {
         true
     }
 
+    /// Proposes a command to this node. Returns the request number, the key in `outcomes`.
     pub fn propose(&mut self, id: NodeId, command: impl Into<Bytes>, deadline: Time) -> u64 {
         self.requests += 1;
         let (number, command) = (self.requests, command.into());
@@ -441,17 +444,19 @@ impl Cluster {
         number
     }
 
+    /// Starts a read on this node. Returns the request number, the key in `reads`.
     pub fn read(&mut self, id: NodeId, deadline: Time) -> u64 {
         self.requests += 1;
         let number = self.requests;
         if self.is_up(id) {
-            self.read_floors.insert(number, self.safety.committed());
+            self.committed_at_read_start.insert(number, self.safety.committed());
             self.step(id, Input::Read { id: ReadId(number), deadline });
         }
         number
     }
 
-    /// An operator sends an administrative request to this node.
+    /// Sends an administrative request to this node, as an operator would. Returns the request
+    /// number.
     pub fn admin_request(
         &mut self,
         id: NodeId,
@@ -482,7 +487,7 @@ impl Cluster {
         self.nodes.keys().copied().collect()
     }
 
-    /// The leader with the highest term among the running nodes.
+    /// Of the running nodes that consider themselves the leader, the one with the highest term.
     pub fn leader(&self) -> Option<NodeId> {
         let running = self.nodes.values().filter_map(|node| node.replica.as_ref());
         let leaders =

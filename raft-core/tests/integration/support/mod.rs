@@ -2,7 +2,7 @@
 //! step.
 //!
 //! The modules: `cluster` runs the cluster. `node` is one node, with its `app` (the state machine)
-//! and its `storage`, and `wire` has the messages between nodes. `safety` checks the safety
+//! and its `storage`, and `wire` defines the messages in transit. `safety` checks the safety
 //! properties. `script` runs the commands of stories (scripted tests, such as those in
 //! `tests/stories`); `words` parses the arguments, and `print` formats the transcript.
 

@@ -42,9 +42,10 @@ pub struct Node {
     pub chunks_read: usize,
     /// How often a snapshot from a leader replaced a non-empty state.
     pub snapshots_installed: u64,
+    /// How often the process was started.
     pub starts: u64,
-    /// While `Hold::Effects` is set: the status that the node had when it first committed as
-    /// leader. The safety check needs it, because the node may step down before its work is taken.
+    /// The status that the node had at its first commit as leader since `Hold::Effects` was set.
+    /// The safety check needs it, because the node may step down before its work is taken.
     pub status_at_commit: Option<Status>,
     /// Whether the next `take_work` may return the output of several steps.
     pub work_of_several_steps: bool,

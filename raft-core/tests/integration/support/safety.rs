@@ -24,6 +24,7 @@ pub type Holders = BTreeSet<NodeId>;
 #[derive(Default)]
 pub struct SafetyChecker {
     leaders: BTreeMap<Term, NodeId>,
+    /// For each (voter, term): the candidate that got the vote.
     grants: BTreeMap<(NodeId, Term), NodeId>,
     /// For each entry that was ever written: its predecessor's position, and its own payload. If
     /// all nodes agree on both, Log Matching follows by induction.
@@ -35,6 +36,7 @@ pub struct SafetyChecker {
 }
 
 impl SafetyChecker {
+    /// The highest index that any leader has committed.
     pub fn committed(&self) -> Index {
         Index(self.committed.len() as u64)
     }
@@ -49,7 +51,7 @@ impl SafetyChecker {
         let covered = disk.snapshot.as_ref().map(|meta| meta.position);
         let mut prev = covered.unwrap_or(LogPosition::ORIGIN);
         for entry in &disk.log {
-            self.link(node, prev, entry);
+            self.check_log_matching(node, prev, entry);
             prev = entry.position;
         }
     }
@@ -70,14 +72,14 @@ impl SafetyChecker {
             index => position_at(live, write, index),
         };
         for entry in &write.entries {
-            self.link(node, prev, entry);
+            self.check_log_matching(node, prev, entry);
             prev = entry.position;
         }
     }
 
     /// Log Matching: on all nodes, an entry with the same index and term has the same content and
     /// the same predecessor.
-    fn link(&mut self, node: NodeId, prev: LogPosition, entry: &Entry) {
+    fn check_log_matching(&mut self, node: NodeId, prev: LogPosition, entry: &Entry) {
         assert!(prev.term <= entry.term(), "{node}: the term goes back from {prev} to {entry}");
         let link = (prev, entry.payload.clone());
         let known = self.chain.entry(entry.position).or_insert_with(|| link.clone());
@@ -246,7 +248,7 @@ impl SafetyChecker {
             "{id} is the first to commit {position}, but does not lead"
         );
         assert!(
-            is_quorum(membership, holders) || is_quorum(&membership_before(live, status), holders),
+            is_quorum(membership, holders) || is_quorum(&latest_committed_membership(live, status), holders),
             "{id}@{term} commits {position}, which is synced only on {holders:?} of {membership}"
         );
     }
@@ -263,7 +265,7 @@ impl SafetyChecker {
 
 /// The latest committed membership of a leader. A commit may have been counted against this
 /// membership, because the leader can append a newer one right after committing.
-fn membership_before(live: &Model, status: &Status) -> Membership {
+fn latest_committed_membership(live: &Model, status: &Status) -> Membership {
     let covered = live.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
     let in_log = live.log.iter().filter_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some((entry.index(), membership)),
@@ -281,7 +283,8 @@ pub fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
     majority(membership.voters()) && (!membership.is_joint() || majority(membership.outgoing()))
 }
 
-/// The position at `index` after the snapshots of `write` are applied to `live`.
+/// The position of the entry at `index`, once the snapshot operations of `write` have been applied
+/// to `live`.
 fn position_at(live: &Model, write: &Write, index: Index) -> LogPosition {
     let mut after = live.clone();
     after.apply(&Write { truncate_from: None, entries: Vec::new(), ..write.clone() });

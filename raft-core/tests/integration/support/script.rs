@@ -81,11 +81,12 @@ pub struct Story {
     /// Whether the story is a file in `tests/stories`. In those files, a command that matches no
     /// message is an error: the story would not show what it claims to show.
     pub is_golden: bool,
+    /// The membership in entry 1 of the nodes that are created from now on.
     membership: Membership,
 }
 
-/// The settings of stories. All are listed, so that a changed default does not change transcripts.
-/// Some limits are small, so that stories can reach them.
+/// The node settings in stories. Every field is set here, so that a changed default does not change
+/// transcripts. Some limits are small, so that stories can reach them.
 pub fn story_config() -> Config {
     Config {
         id: NodeId(0),
@@ -130,6 +131,7 @@ impl Story {
         }
     }
 
+    /// A new story that has run these commands.
     pub fn of(commands: &str) -> Story {
         let mut story = Story::new();
         story.run(commands);
@@ -208,11 +210,11 @@ impl Story {
             }
             "lose-snapshots" => self.cluster.node(id(args[0])).lose_snapshots(),
             "show" => self.show(args[0]),
-            "log" => self.each(args, Story::print_log),
-            "status" => self.each(args, Story::print_status),
-            "peers" => self.each(args, Story::print_peers),
-            "applied" => self.each(args, Story::print_applied),
-            "disk" => self.each(args, Story::print_disk),
+            "log" => self.print_for_each_node(args, Story::print_log),
+            "status" => self.print_for_each_node(args, Story::print_status),
+            "peers" => self.print_for_each_node(args, Story::print_peers),
+            "applied" => self.print_for_each_node(args, Story::print_applied),
+            "disk" => self.print_for_each_node(args, Story::print_disk),
             "wire" => self.print_wire(),
             _ => match command.split_once('-') {
                 Some(("hold", what)) => self.hold(what, args),
@@ -270,7 +272,8 @@ impl Story {
         }
     }
 
-    /// `node 3 term=2 vote=1 log=1,1,2 at 3 voters 1 2 4 outgoing 1 2 3`
+    /// Runs the command `node`, as in
+    /// `node 3 term=2 vote=1 log=1,1,2 at 3 voters 1 2 4 outgoing 1 2 3`.
     fn create_node(&mut self, args: &[&str]) {
         let node = id(args[0]);
         let terms: Vec<u64> = match option_text(args, "log") {
@@ -502,7 +505,7 @@ impl Story {
         }
     }
 
-    fn each(&mut self, args: &[&str], print_one: fn(&mut Story, NodeId)) {
+    fn print_for_each_node(&mut self, args: &[&str], print_one: fn(&mut Story, NodeId)) {
         let ids =
             if args.is_empty() { self.cluster.ids() } else { args.iter().map(|a| id(a)).collect() };
         for id in ids {

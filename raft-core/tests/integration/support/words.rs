@@ -46,10 +46,12 @@ pub fn membership(words: &[&str]) -> Membership {
     voters(&of("voters"), &of("outgoing"), &of("learners"))
 }
 
+/// The words of a line: `command`, followed by `args`.
 pub fn words_with<'a>(command: &'a str, args: &[&'a str]) -> Vec<&'a str> {
     std::iter::once(command).chain(args.iter().copied()).collect()
 }
 
+/// Parses a message pattern such as `1->* append`. Skips options like `nth=2`.
 pub fn pattern(args: &[&str]) -> Pattern {
     let mut pattern = Pattern::default();
     for arg in args.iter().filter(|arg| !arg.contains('=')) {
@@ -64,6 +66,7 @@ pub fn pattern(args: &[&str]) -> Pattern {
     pattern
 }
 
+/// Expands the short name of a message kind to its name in `Body::kind`.
 pub fn full_kind(word: &str) -> &str {
     match word {
         "append" => "append-entries",
@@ -86,14 +89,17 @@ pub fn hold(what: &str) -> Hold {
     }
 }
 
+/// The value of the argument `name=value`, if there is one.
 pub fn option_text<'a>(args: &[&'a str], name: &str) -> Option<&'a str> {
     args.iter().find_map(|arg| arg.strip_prefix(name)?.strip_prefix('='))
 }
 
+/// The value of the argument `name=value` as a number.
 pub fn option(args: &[&str], name: &str) -> Option<u64> {
     option_text(args, name).map(number)
 }
 
+/// A node id: `n(1)` is the node that is printed as `n1`.
 pub fn n(id: u64) -> NodeId {
     NodeId(id)
 }

@@ -43,10 +43,12 @@ pub fn first_entry() -> Entry {
     Entry { position: at(1, 1), payload: Payload::Membership(membership()) }
 }
 
+/// The hard state of a node that has voted for itself in this term.
 pub fn term(term: u64) -> HardState {
     HardState { term: Term(term), vote: Some(NODE) }
 }
 
+/// An empty write with this id.
 pub fn write(id: u64) -> Write {
     Write {
         id: WriteId(id),
@@ -57,11 +59,13 @@ pub fn write(id: u64) -> Write {
     }
 }
 
-/// A write of entries `first..=last` of one term.
+/// A write with this id that appends the entries `first..=last`. Each has this term, and a command
+/// of `length` bytes.
 pub fn entries(id: u64, term: u64, first: u64, last: u64, length: usize) -> Write {
     Write { entries: (first..=last).map(|index| entry(index, term, length)).collect(), ..write(id) }
 }
 
+/// Creates the log of a new node, with `first_entry()` and a vote in term 1.
 pub fn create(disk: &SimulatedDisk) -> Result<(), StorageError> {
     let first = (term(1), vec![first_entry()]);
     Storage::create(stored::disk_of_node(disk)?, &meta(), &options(1), first)
@@ -118,7 +122,8 @@ pub enum Step {
     Restart,
 }
 
-/// The result of running steps until the disk fails, with the expected state of the disk.
+/// The result of running a list of steps to its end or until the disk fails, and the expected state
+/// of the disk.
 pub struct Run {
     pub disk: SimulatedDisk,
     /// The state after all acknowledged writes.

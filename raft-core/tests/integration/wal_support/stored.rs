@@ -65,7 +65,7 @@ pub fn overwrite(disk: &SimulatedDisk, path: &str, offset: u64, bytes: &[u8]) {
     disk.overwrite(path, first, &new[first as usize..end]);
 }
 
-/// Flips a stored bit. In an encrypted file, this changes 16 bytes of the contents.
+/// Flips a stored bit. In an encrypted file, this garbles 16 bytes of the decrypted contents.
 pub fn flip_bit(disk: &SimulatedDisk, path: &str, bit: u64) {
     disk.flip_bit(path, FORM.get().head_bytes * 8 + bit);
 }

@@ -24,6 +24,7 @@ pub fn json(input: &[u8]) -> bool {
     is_valid
 }
 
+/// Tries to decode the bytes as each request type. Returns whether any attempt succeeded.
 fn any_request(encoding: Encoding, bytes: &Bytes) -> bool {
     request::<TxnRequest>(encoding, bytes)
         | request::<WatchRequest>(encoding, bytes)

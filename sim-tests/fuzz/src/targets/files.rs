@@ -27,9 +27,9 @@ pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) 
 pub fn meta(input: &[u8]) -> bool {
     let mut file = input.to_vec();
     // Correct the two length fields: the length of the file and the length of the name.
-    for (at, others) in [(12, 0), (28, 44)] {
+    for (at, uncounted_bytes) in [(12, 0), (28, 44)] {
         if let Some(length) = file.get_mut(at..at + 4) {
-            length.copy_from_slice(&(input.len().saturating_sub(others) as u32).to_le_bytes());
+            length.copy_from_slice(&(input.len().saturating_sub(uncounted_bytes) as u32).to_le_bytes());
         }
     }
     if let Some((contents, crc)) = file.split_last_chunk_mut::<4>() {
@@ -73,13 +73,13 @@ pub fn log(input: &[u8]) -> bool {
 
 /// Makes log files from the steps in the input. Each step begins with a byte:
 ///
-/// | byte | rest | step |
+/// | first byte | following bytes | what the step does |
 /// |---|---|---|
-/// | 0 | | a batch ends |
-/// | 1 to 6 | sub-kind u8, index u64, term u64, length u16, payload | a record of this kind |
-/// | 7 | | a segment ends |
-/// | 8 | u64 | the number of the next batch |
-/// | 9 | position u32, u8 | a byte of the segment is replaced |
+/// | 0 | | ends the batch |
+/// | 1 to 6 | sub-kind u8, index u64, term u64, length u16, payload | adds a record of this kind |
+/// | 7 | | ends the segment |
+/// | 8 | u64 | sets the number of the next batch |
+/// | 9 | offset u32, value u8 | overwrites one byte of the segment |
 fn log_segments(mut input: &[u8]) -> Vec<Vec<u8>> {
     let mut log = LogWriter { next_batch: 1, ..LogWriter::default() };
     // Larger logs take longer and find no additional bugs.
@@ -97,9 +97,11 @@ struct LogWriter {
     segments: Vec<Vec<u8>>,
     /// The encoded batches of the current segment.
     batches: Vec<u8>,
+    /// The bytes to overwrite when the current segment ends, as (offset, value).
     replaced: Vec<(u32, u8)>,
     records: Vec<Record<Bytes>>,
     next_batch: u64,
+    /// The header checksum of the previous batch.
     previous: u32,
 }
 
@@ -180,6 +182,7 @@ pub fn snapshot_file(input: &[u8]) -> bool {
     true
 }
 
+/// Turns the input into a snapshot file: pads the header, and corrects all checksums and digests.
 fn snapshot_with_checksums(input: &[u8]) -> Vec<u8> {
     let meta_length =
         input.get(32..36).map_or(0, |it| u32::from_le_bytes(it.try_into().expect("four bytes")));
@@ -225,8 +228,8 @@ fn crc_of(parts: &[&[u8]]) -> [u8; 4] {
 }
 
 /// Fuzzes restoring the store from a snapshot. Restoring from two halves must give the same result
-/// as restoring from the whole input. The restored store must survive another snapshot and restore,
-/// and accept commands.
+/// as restoring from the whole input. The restored store must be unchanged by a further snapshot
+/// and restore, and must accept commands.
 pub fn store(input: &[u8]) -> bool {
     let whole = restore([Bytes::copy_from_slice(input)]);
     let (first, second) = input.split_at(input.len() / 2);

@@ -111,7 +111,7 @@ pub fn commands(input: &[u8]) -> bool {
     true
 }
 
-/// `None` for commands that only `kv-service` itself encodes.
+/// Encodes a command. Returns `None` for commands that only `kv-service` itself encodes.
 fn encoded(command: &LogCommand) -> Option<Bytes> {
     match command {
         LogCommand::Transaction(command, _) => Some(command.encode()),

@@ -18,7 +18,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 /// Returns whether the input is valid.
 type Target = fn(&[u8]) -> bool;
 
-/// The name of each target is also that of its folder in `corpora`.
+/// All targets by name. The name is also that of the target's folder in `corpora`.
 pub const TARGETS: [(&str, Target); 21] = [
     ("frames", messages::frames),
     ("forwarding", messages::forwarding),

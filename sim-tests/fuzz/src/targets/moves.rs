@@ -22,7 +22,8 @@ use super::files::{check_snapshot, restore, snapshot_bytes};
 /// contain snapshots of the two stores at each stage.
 pub struct SampleMove {
     pub id: MoveId,
-    /// The source store while it exports, when it is frozen, and after it has released the slots.
+    /// The source store at three stages: while it exports the slots, after it has frozen them, and
+    /// after it has released them.
     pub sources: [Bytes; 3],
     /// Pairs of (destination store before a piece, that piece). The first piece has the keys, the
     /// second has later changes, and the third is the final piece.

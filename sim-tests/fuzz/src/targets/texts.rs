@@ -80,7 +80,7 @@ pub fn carp_table(input: &[u8]) -> bool {
     true
 }
 
-/// The key in the path of a request, and the parameters after it.
+/// The key in the path of a request URL, and the query parameters after it.
 pub fn query(input: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(input) else { return false };
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
@@ -94,7 +94,8 @@ pub fn query(input: &[u8]) -> bool {
     key.is_ok() && revision.is_ok() && params.finish().is_ok()
 }
 
-/// The value of a header: conditions, tokens, positions of watches, ids and addresses of nodes.
+/// HTTP header values. The input is parsed as ETags, as credentials, as the position of a watch, as
+/// a node id, and as a node address.
 pub fn headers(input: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(input) else { return false };
     let revisions = parse_etags(text, true).inspect(|revisions| {

@@ -32,8 +32,8 @@ use crate::rules::{CheckResult, Rule, ensure};
 /// The bounds of rule I19 are checked once in this many steps of a cluster, because that is slow.
 const STEPS_PER_BOUNDS_CHECK: u64 = 64;
 
-/// A replica has to ignore a message whose term is this much higher than any term in its cluster,
-/// because no cluster holds so many elections.
+/// A replica has to ignore a message whose term exceeds the highest term in its cluster by more
+/// than this, because no cluster ever goes through so many elections.
 pub const TERM_JUMP: u64 = 1 << 32;
 
 /// How many chunks of one snapshot may be unsynced on a disk. The leader sends a chunk when the
@@ -53,6 +53,7 @@ pub struct ClusterRules<A: App> {
     ledger: Ledger,
     states: States<A>,
     disks: BTreeMap<NodeId, DiskRecord>,
+    /// The id of the node that last started on each machine.
     nodes: PerMachine<NodeId>,
     processes: PerMachine<Option<ProcessRecord>>,
     /// Machines whose disks the plan has damaged.
@@ -79,7 +80,8 @@ struct DiskRecord {
     durable: Durable,
     /// The data that the disk has to keep.
     retained: RetainedData,
-    /// For each snapshot chunk that was handed to the disk but not synced: the snapshot's position.
+    /// One element for each snapshot chunk that was handed to the disk but is not synced: the
+    /// position of its snapshot.
     unsynced_chunks: Vec<LogPosition>,
     /// For each process that has run on the disk: the first and the last id of its requests.
     request_ids: Vec<(u64, u64)>,
@@ -99,16 +101,16 @@ struct ProcessRecord {
     /// The last term in which this process was the leader.
     last_term_led: Term,
     /// When this process last received a reply to a heartbeat.
-    heartbeat_answered: Time,
-    /// The value of `heartbeat_answered` at the previous `Stepped` event.
-    answered_at_last_step: Time,
+    last_heartbeat_reply_at: Time,
+    /// The value of `last_heartbeat_reply_at` at the previous `Stepped` event.
+    heartbeat_reply_at_last_step: Time,
     /// For each node: the term and round of the newest heartbeat that it has answered.
     answered_rounds: BTreeMap<NodeId, (Term, u64)>,
     /// The term and id of the newest message received from a leader.
     newest_from_leader: (Term, u64),
-    /// Set only while the replica processes an out-of-order message from its leader. Holds the
-    /// previous value of `raft.contact()`, the time when the replica last heard from the leader.
-    contact_before: Option<Option<Time>>,
+    /// When the replica had last heard from its leader (`raft.contact()`) before the current
+    /// message. Set only while the replica processes an out-of-order message from the leader.
+    contact_before_late_message: Option<Option<Time>>,
     /// Since when a snapshot has been due without having begun.
     snapshot_due: Option<Time>,
     is_writing_snapshot: bool,
@@ -134,7 +136,7 @@ struct Campaign {
 }
 
 impl Campaign {
-    fn note(&mut self, Message { to, term, id, body, .. }: &Message) {
+    fn record_request(&mut self, Message { to, term, id, body, .. }: &Message) {
         let is_vote = matches!(body, Body::RequestVote { .. });
         // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
         // campaign only if their ids are consecutive.
@@ -146,7 +148,7 @@ impl Campaign {
         self.ids.1 = *id;
     }
 
-    fn has_asked(&self, id: u64) -> bool {
+    fn contains_request(&self, id: u64) -> bool {
         !self.asked.is_empty() && self.ids.0 <= id && id <= self.ids.1
     }
 }
@@ -233,7 +235,7 @@ impl<A: App> ClusterRules<A> {
                     let newest = process.answered_rounds.entry(message.from).or_default();
                     if *newest < (message.term, round) {
                         *newest = (message.term, round);
-                        process.heartbeat_answered = now;
+                        process.last_heartbeat_reply_at = now;
                     }
                 }
                 self.delivered(machine, message, replica.raft(), replica.pending())
@@ -361,11 +363,11 @@ impl<A: App> ClusterRules<A> {
             campaign: Campaign::default(),
             transfers: BTreeMap::new(),
             last_term_led: Term(0),
-            heartbeat_answered: Time(0),
-            answered_at_last_step: Time(0),
+            last_heartbeat_reply_at: Time(0),
+            heartbeat_reply_at_last_step: Time(0),
             answered_rounds: BTreeMap::new(),
             newest_from_leader: (Term(0), 0),
-            contact_before: None,
+            contact_before_late_message: None,
             snapshot_due: None,
             is_writing_snapshot: false,
         });
@@ -416,19 +418,20 @@ impl<A: App> ClusterRules<A> {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if body.is_from_leader() && *term == raft.term() {
             if (*term, *id) < process.newest_from_leader {
-                process.contact_before = Some(raft.contact());
+                process.contact_before_late_message = Some(raft.contact());
             } else if raft.leader().is_none_or(|leader| leader == *from) {
                 process.newest_from_leader = (*term, *id);
             }
         }
-        // Pre-votes and their answers belong to no term.
+        // Pre-votes and their answers are not ignored because of an old term.
         let has_no_term = matches!(body, Body::PreVote { .. } | Body::PreVoteReply { .. });
-        // A node may learn at any time that it was removed.
+        // A reply that says the node was removed does not count as a vote: it is valid even if it
+        // is late.
         let is_vote =
             matches!(body, Body::VoteReply { .. } | Body::PreVoteReply { removed: None, .. });
         let because = if is_absurd || *term < raft.term() && !has_no_term {
             IgnoredBecause::Term
-        } else if is_vote && *term <= raft.term() && !process.campaign.has_asked(*id) {
+        } else if is_vote && *term <= raft.term() && !process.campaign.contains_request(*id) {
             IgnoredBecause::LateVote
         } else {
             return Ok(());
@@ -443,7 +446,7 @@ impl<A: App> ClusterRules<A> {
     /// that it has changed nothing (I17).
     fn received(&mut self, machine: Machine, raft: &Raft, pending: (usize, usize)) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
-        if let Some(before) = process.contact_before.take() {
+        if let Some(before) = process.contact_before_late_message.take() {
             // An out-of-order message may be minutes old, so it does not show that the leader is
             // alive.
             ensure(raft.contact() <= before, Rule::I17, || {
@@ -477,7 +480,8 @@ impl<A: App> ClusterRules<A> {
         })
     }
 
-    /// Records vote requests, and checks that snapshot chunks are not resent too often (I22).
+    /// Called for each message that is sent. Records vote requests, and checks that snapshot chunks
+    /// are not resent too often (I22).
     fn check_request(
         &mut self,
         now: Time,
@@ -487,7 +491,7 @@ impl<A: App> ClusterRules<A> {
     ) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         match &message.body {
-            Body::PreVote { .. } | Body::RequestVote { .. } => process.campaign.note(message),
+            Body::PreVote { .. } | Body::RequestVote { .. } => process.campaign.record_request(message),
             Body::InstallSnapshot { meta, offset, .. } => {
                 let pause = view.plan().settings.election_timeout_min * 4 / 5;
                 let transfer = process.transfers.entry(message.to).or_default();
@@ -512,9 +516,9 @@ impl<A: App> ClusterRules<A> {
         let disk = self.disks.entry(node).or_default();
         disk.note_install(raft);
         // After a pause, a leader may compact its log before it reads the replies that queued up.
-        // So only replies from before the previous step count as contact.
-        let answered = process.answered_at_last_step;
-        process.answered_at_last_step = process.heartbeat_answered;
+        // So only replies that had arrived by the previous step count as contact with a follower.
+        let answered = process.heartbeat_reply_at_last_step;
+        process.heartbeat_reply_at_last_step = process.last_heartbeat_reply_at;
         let before = process.raft;
         let now = RaftState::of(raft);
         process.raft = now;
@@ -532,8 +536,9 @@ impl<A: App> ClusterRules<A> {
         let log = raft.log();
         if now.role == RoleName::Leader {
             process.last_term_led = now.hard_state.term;
-            // Before its election, a node may have removed entries that others need. And a leader
-            // that hears from nobody does not know what its followers need. Skip both cases.
+            // Check that compaction keeps the entries that followers need, with two exceptions. A
+            // node may have removed such entries before it was elected. And a leader that hears
+            // from nobody does not know what its followers need.
             let settings = view.plan().settings_of(machine);
             let has_contact = time < answered + settings.election_timeout_min / 4;
             if before.role == RoleName::Leader && before.start < now.start && has_contact {
@@ -585,7 +590,7 @@ impl<A: App> ClusterRules<A> {
         }
         let check = |quantity, value, most| process::check_bound(machine, quantity, value, most);
         let settings = &view.plan().settings_of(machine);
-        // Allow a full inbox of messages, and as many requests and writes.
+        // Allow a full inbox of messages, plus the same number of requests and of writes.
         let inputs_max = 3 * InboxLimits::default().messages_max;
         check("waiting inputs", view.waiting_inputs(machine) as u64, inputs_max as u64)?;
         let (files, bytes) = view.disk(machine).used();
@@ -723,7 +728,8 @@ impl DiskRecord {
         }
     }
 
-    /// Notes that a snapshot of the leader has replaced the log.
+    /// Updates this record once the replica has installed a snapshot from the leader, which may
+    /// have replaced its log.
     fn note_install(&mut self, raft: &Raft) {
         let log = raft.log();
         if let Some(at) = self.durable.installing

@@ -27,6 +27,7 @@ impl Durable {
         Durable { hard_state: recovered.hard_state, log, installing: None }
     }
 
+    /// Records that `write` has been synced.
     pub fn persist(&mut self, write: &Write) {
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) = operation {
@@ -42,8 +43,8 @@ impl Durable {
 
     /// I7 and I14: a process that starts finds the term, the vote and all entries that were synced.
     ///
-    /// A truncation may reach the disk without a sync, so the entries it removes may be missing.
-    /// `issued` is the log after all writes, synced or not.
+    /// `issued` is the log after all writes, synced or not. A synced entry that is not in `issued`
+    /// may be missing, because a truncation can reach the disk without a sync.
     ///
     /// The rule also applies to damaged disks: all damage that the simulation causes is detectable,
     /// so the process must refuse to start if data is lost. A wiped disk gets a new node id, so

@@ -9,10 +9,10 @@ use crate::rules::{CheckResult, Rule, ensure};
 /// Tracks, for one cluster, how recent the state behind each answer has to be.
 #[derive(Debug, Default)]
 pub struct Freshness {
-    /// The highest index in any answer so far.
+    /// The highest log index from whose state any operation has been answered so far.
     highest_answered: Index,
     /// For each operation: the lowest log index whose state may be used for the answer. This is the
-    /// highest index in any answer before the operation began, or 0 for writes and stale reads.
+    /// value of `highest_answered` when the operation began, or 0 for writes and stale reads.
     index_min: Vec<Index>,
 }
 

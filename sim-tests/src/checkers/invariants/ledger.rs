@@ -2,8 +2,9 @@
 //! committed. The ledger checks the rules about leaders, logs and commits: I1 to I4, I6, I10 and
 //! I11 in `rules.rs`.
 //!
-//! Log matching (I3) needs only one check for each appended entry: it has the same payload as on
-//! other nodes, and follows the same entry. By induction, all entries before it are equal too.
+//! Log matching (I3) needs only one check for each appended entry: the entry must have the same
+//! payload and the same predecessor as on the other nodes. By induction, all entries before it are
+//! equal too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher;
@@ -143,10 +144,10 @@ impl Ledger {
     }
 
     /// Records that the commit index of `node` rises from `from` to `now.committed`. Checks that
-    /// all nodes commit the same entries (I4), that a quorum of one of the `memberships` has them
-    /// on disk (I6), and that a leader commits by counting replicas only if the entry is of its own
-    /// term (I11). `term_at` looks up terms in the node's log, and `holds` says whether an entry is
-    /// durable on a member.
+    /// all nodes commit the same entries (I4), that the entries are durable on a quorum in at least
+    /// one of the `memberships` (I6), and that a leader commits by counting replicas only if the
+    /// entry is of its own term (I11). `term_at` looks up terms in the node's log, and `holds` says
+    /// whether an entry is durable on a member.
     pub fn commit(
         &mut self,
         node: NodeId,

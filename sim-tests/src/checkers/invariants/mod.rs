@@ -1,5 +1,5 @@
-//! The rules of Raft and of the parts around it (`rules.rs` lists them all). They are checked after
-//! every event, but only for state that has changed.
+//! The rules for Raft, its storage and the process that runs it (`rules.rs` lists them all). They
+//! are checked after every event, but only for state that has changed.
 //!
 //! Each cluster has its own [`cluster::ClusterRules`]. It turns trace events into plain values and
 //! passes them to the rules in the other modules. Those modules do not depend on the simulation, so

@@ -48,7 +48,7 @@ impl ReplicaState {
         ReplicaState {
             raft: RaftState::of(raft),
             leader: status.leader,
-            // Not for a leader: its last contact with a quorum can change without a message.
+            // Left out for a leader, whose last contact with a quorum can change without a message.
             contact: status.contact.filter(|_| status.role != RoleName::Leader),
             peers: peers
                 .map(|it| Peer {
@@ -159,15 +159,15 @@ impl RetainedData {
         }
     }
 
-    /// The largest allowed size of all log segments.
+    /// The largest allowed total size of the log segments.
     pub fn segment_bytes_max(&self, settings: &Settings) -> u64 {
-        // One segment may have been closed early, one is being written, one is prepared, and one is
-        // being removed.
+        // Allow for four extra segments: one may have been closed early, one is being written, one
+        // is prepared for later use, and one is being removed.
         let segments = 4 * settings.segment_bytes_max.max(settings.segment_bytes_first);
         self.log_bytes_max(settings) * 2 + segments
     }
 
-    /// The largest allowed size of all files on the disk.
+    /// The largest allowed total size of the files on the disk.
     pub fn disk_bytes_max(&self, settings: &Settings) -> u64 {
         // Up to six snapshots: two are needed, one is being written, one is being received, one is
         // being removed, and one may be damaged, or unfinished for lack of space. The factor 2
@@ -188,10 +188,10 @@ impl RetainedData {
     }
 }
 
-/// I19: `value` does not exceed the limit `most`. `quantity` describes it for the error message.
-pub fn check_bound(machine: Machine, quantity: &str, value: u64, most: u64) -> CheckResult {
-    ensure(value <= most, Rule::I19, || {
-        format!("{machine} has {value} {quantity}, but at most {most} are allowed")
+/// I19: `value` does not exceed `limit`. `quantity` names what is counted, for the error message.
+pub fn check_bound(machine: Machine, quantity: &str, value: u64, limit: u64) -> CheckResult {
+    ensure(value <= limit, Rule::I19, || {
+        format!("{machine} has {value} {quantity}, but at most {limit} are allowed")
     })
 }
 
@@ -219,7 +219,7 @@ pub fn check_exit(machine: Machine, exit: &Exit, injected: InjectedFaults) -> Ch
     })
 }
 
-/// I21: all nodes form and join one cluster.
+/// I21: all nodes form or join the same cluster. `known` is the cluster seen so far, if any.
 pub fn check_formation(known: Option<ClusterId>, cluster: ClusterId) -> CheckResult {
     let known = known.unwrap_or(cluster);
     ensure(known == cluster, Rule::I21, || {

@@ -11,8 +11,8 @@ use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// How many chunks a transfer may resend without a pause. The full limit is this number plus a
-/// quarter of all chunks sent. Broken connections and restarts of the follower cause some resends.
+/// A transfer may resend this many chunks without a pause, plus a quarter of all chunks sent.
+/// Broken connections and restarts of the follower cause some resends.
 const REPEATS_MAX: u64 = 4;
 
 /// The maximum size of an entry in a simulation run. Logs are cut between entries, so a leader may
@@ -51,7 +51,7 @@ impl Transfer {
         self.last = None;
     }
 
-    /// Checks that not too much was sent again.
+    /// Checks that the number of repeats is within the limit.
     pub fn check(&self, machine: Machine) -> CheckResult {
         let Transfer { position, chunks, repeats, .. } = self;
         ensure(*repeats <= REPEATS_MAX + chunks / 4, Rule::I22, || {

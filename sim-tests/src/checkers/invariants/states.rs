@@ -1,7 +1,7 @@
 //! Compares state machines at equal log indexes. A node's state must equal that of the other nodes
 //! (I5), and that of a *reference* state machine, which never crashes or restores a snapshot (I13).
-//! After a restore, it must equal the state from which the snapshot was taken (I14). `rules.rs`
-//! defines the rule numbers.
+//! After a restore, the node's state must equal the state from which the snapshot was taken (I14).
+//! `rules.rs` defines the rule numbers.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,7 @@ impl<A: App> States<A> {
         state_digest.map_or(Ok(()), |digest| self.check_digest(at.index, digest))
     }
 
-    /// I5: the state of a node at this index has the same digest as on all other nodes.
+    /// I5: the state at this index has the same digest on all nodes.
     pub fn check_digest(&mut self, index: Index, digest: u64) -> CheckResult {
         let known = *self.state_digests.entry(index).or_insert(digest);
         ensure(known == digest, Rule::I5, || {

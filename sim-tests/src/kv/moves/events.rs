@@ -29,7 +29,8 @@ pub enum MoveEvent {
     Discarded(MoveId, Option<ImportProblem>),
 }
 
-/// What the checkers need to know about a piece of a move. They do not use its data.
+/// What the checkers need to know about a *piece*: one batch of the data that a move copies. They
+/// do not use the values in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StagedPiece {
     pub from: Cursor,

@@ -29,9 +29,9 @@ pub(super) struct Ledger {
 struct SlotRecord {
     /// The last cluster that has served the slot.
     owner: Cluster,
-    /// How many owners the slot has had.
+    /// The slot epoch: how many owners the slot has had.
     epoch: u32,
-    /// The state that the slot must have in that cluster.
+    /// The state that the slot must have in the `owner` cluster.
     state: SlotState,
 }
 
@@ -39,15 +39,15 @@ struct SlotRecord {
 struct Move {
     /// The slots that the source exports.
     slots: Vec<Slot>,
-    source: Source,
+    source: SourceState,
     was_frozen: bool,
-    destination: Destination,
+    destination: DestinationState,
     /// Where the next piece has to begin.
     next: Cursor,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Source {
+enum SourceState {
     #[default]
     Unaware,
     Exporting,
@@ -57,7 +57,7 @@ enum Source {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Destination {
+enum DestinationState {
     #[default]
     Unaware,
     Importing,
@@ -84,7 +84,7 @@ impl Ledger {
 
     /// Whether the destination of a move has all data, and waits for the source.
     pub fn is_ready(&self, id: &MoveId) -> bool {
-        self.moves.get(id).is_some_and(|it| it.destination == Destination::Ready)
+        self.moves.get(id).is_some_and(|it| it.destination == DestinationState::Ready)
     }
 
     /// Records an event of this cluster, if the protocol allows it now.
@@ -114,36 +114,40 @@ impl Ledger {
         match event {
             MoveEvent::MapSet(_) => unreachable!("a map belongs to no move"),
             MoveEvent::ExportBegun(_, slots) => {
-                require(source == Source::Unaware, "the export begins again")?;
+                require(source == SourceState::Unaware, "the export begins again")?;
                 for slot in slots {
                     let record = &mut self.slots[usize::from(slot.0)];
                     let is_free = record.owner == cluster && record.state == SlotState::Serving;
                     require(is_free, "the source exports a slot that is not its own, or moves")?;
                     record.state = SlotState::Exporting;
                 }
-                (it.source, it.slots) = (Source::Exporting, slots.clone());
+                (it.source, it.slots) = (SourceState::Exporting, slots.clone());
             }
             MoveEvent::Frozen(_) => {
-                require(source == Source::Exporting, "slots are frozen without an export")?;
+                require(source == SourceState::Exporting, "slots are frozen without an export")?;
                 set_state(&it.slots, SlotState::Frozen);
-                (it.source, it.was_frozen) = (Source::Frozen, true);
+                (it.source, it.was_frozen) = (SourceState::Frozen, true);
             }
             MoveEvent::Released(_) => {
-                let is_due = (source, destination) == (Source::Frozen, Destination::Ready);
-                require(is_due, "slots are released that are not frozen and ready")?;
+                let may_release =
+                    (source, destination) == (SourceState::Frozen, DestinationState::Ready);
+                require(may_release, "slots are released that are not frozen and ready")?;
                 set_state(&it.slots, SlotState::Released);
-                it.source = Source::Released;
+                it.source = SourceState::Released;
             }
             MoveEvent::Cancelled(..) => {
-                require(source != Source::Released, "the move is cancelled after its release")?;
-                if matches!(source, Source::Exporting | Source::Frozen) {
+                require(
+                    source != SourceState::Released,
+                    "the move is cancelled after its release",
+                )?;
+                if matches!(source, SourceState::Exporting | SourceState::Frozen) {
                     set_state(&it.slots, SlotState::Serving);
                 }
-                it.source = Source::Cancelled;
+                it.source = SourceState::Cancelled;
             }
             MoveEvent::ImportBegun(..) => {
-                require(destination == Destination::Unaware, "the id is used again")?;
-                it.destination = Destination::Importing;
+                require(destination == DestinationState::Unaware, "the id is used again")?;
+                it.destination = DestinationState::Importing;
             }
             MoveEvent::Staged(_, piece) => {
                 require(piece.from == it.next, "a piece does not begin where the last one ended")?;
@@ -151,22 +155,22 @@ impl Ledger {
             }
             MoveEvent::Ready(_) => {
                 require(it.was_frozen, "the destination is ready before the slots were frozen")?;
-                it.destination = Destination::Ready;
+                it.destination = DestinationState::Ready;
             }
             MoveEvent::Activated(_) => {
-                require(source == Source::Released, "slots are activated without a release")?;
+                require(source == SourceState::Released, "slots are activated without a release")?;
                 for slot in &it.slots {
                     let record = &mut self.slots[usize::from(slot.0)];
                     let (epoch, state) = (record.epoch + 1, SlotState::Serving);
                     *record = SlotRecord { owner: cluster, epoch, state };
                 }
-                it.destination = Destination::Ended;
+                it.destination = DestinationState::Ended;
             }
             MoveEvent::Discarded(_, problem) => {
-                require(source != Source::Released, "released slots are discarded")?;
+                require(source != SourceState::Released, "released slots are discarded")?;
                 let is_intact = *problem != Some(ImportProblem::Corrupt);
                 require(is_intact, "the destination finds its copy corrupt")?;
-                it.destination = Destination::Ended;
+                it.destination = DestinationState::Ended;
             }
         }
         Ok(())
@@ -178,9 +182,10 @@ impl Ledger {
         // A source forgets the moves to a cluster that was removed. If a late request arrives after
         // that, the source may record such a move as cancelled, but must not begin it again.
         for (id, it) in &mut self.moves {
-            let has_ended = (it.source, it.destination) == (Source::Released, Destination::Ended);
+            let has_ended =
+                (it.source, it.destination) == (SourceState::Released, DestinationState::Ended);
             if has_ended && map.member(&id.to).is_none() && cluster_of(&id.from) == cluster {
-                it.source = Source::Cancelled;
+                it.source = SourceState::Cancelled;
             }
         }
         Ok(())

@@ -3,14 +3,14 @@
 //! For each cluster, the checker has a store that applies each entry as soon as the first node has
 //! applied it. So these stores have the newest committed states. After each entry:
 //!
-//! - `events` finds the steps of slot moves that the entry caused, and `ledger` checks that they
-//!   are allowed, and that the cluster serves exactly the slots that it owns.
-//! - At an activation, `contents` compares keys and leases with those of the source at the freeze.
-//!   Each write with a retry key is retried on the source and on the destination, and has to get
-//!   the same answer from both.
+//! - `events` finds the steps of slot moves that the entry caused. `ledger` checks that they are
+//!   allowed, and that the cluster serves exactly the slots that it owns.
+//! - When a destination activates slots, `contents` compares their keys and leases with what the
+//!   source had when it froze them. Each write with a retry key is retried on the source and on the
+//!   destination, and has to get the same answer from both.
 //! - `speed` checks the speed limit.
-//! - A write may be carried out only if its slots accept writes. It may be refused or held only if
-//!   they do not.
+//! - A write may be carried out only if its slots accept writes. It may be refused or made to wait
+//!   only if they do not.
 //!
 //! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 
@@ -52,8 +52,8 @@ pub(super) struct MoveChecker {
     /// The moves whose slots are frozen or released.
     frozen: BTreeMap<MoveId, FrozenSlots>,
     /// The writes with a retry key that were carried out, by that key.
-    kept: BTreeMap<Bytes, KeptWrite>,
-    /// How long their answers are certainly kept, even if a clock runs fast.
+    kept_writes: BTreeMap<Bytes, KeptWrite>,
+    /// The minimum time for which a store keeps the answers to these writes, even on a fast clock.
     kept_for: Duration,
     pub marks: Marks,
 }
@@ -102,7 +102,7 @@ impl MoveChecker {
             map,
             clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
             frozen: BTreeMap::new(),
-            kept: BTreeMap::new(),
+            kept_writes: BTreeMap::new(),
             kept_for: answers_kept_for(plan) * 9 / 10,
             marks: Marks::default(),
         }
@@ -127,7 +127,7 @@ impl MoveChecker {
                 self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
             }
             if let LogCommand::Once { retry_key, .. } = &command {
-                if let Some(write) = self.kept.get(retry_key) {
+                if let Some(write) = self.kept_writes.get(retry_key) {
                     if write.cluster != cluster && is_kept(&reply) {
                         self.marks.hit(Mark::MovedAnswerFound);
                     }
@@ -136,7 +136,7 @@ impl MoveChecker {
                 }
                 if is_kept(&reply) {
                     let write = KeptWrite { command: entry.command, slot, cluster, at: now };
-                    self.kept.insert(retry_key.clone(), write);
+                    self.kept_writes.insert(retry_key.clone(), write);
                     history.note_carried_out(retry_key, cluster);
                 }
             }
@@ -154,7 +154,7 @@ impl MoveChecker {
         for event in &events {
             self.mark(cluster, at.term, before.ownership().map(|it| &**it), event);
             self.ledger.record(cluster, event)?;
-            self.follow(now, cluster, at, event)?;
+            self.track_event(now, cluster, at, event)?;
         }
         history.note_moves(events);
         self.check_slots(cluster, &after)
@@ -216,7 +216,7 @@ impl MoveChecker {
         if !is_accepted {
             self.marks.hit(Mark::WriteOvertakenByMove);
         }
-        // The lease may belong to another slot than the keys.
+        // A command may also be refused because its lease is frozen, even if its keys are not.
         let is_frozen = |(id, it): (&MoveId, &FrozenSlots)| {
             cluster_of(&id.from) == cluster && !it.is_released && !it.contents.leases.is_empty()
         };
@@ -244,7 +244,7 @@ impl MoveChecker {
 
     /// Updates this checker after an event that the ledger has allowed, and runs the checks that
     /// the ledger does not cover.
-    fn follow(
+    fn track_event(
         &mut self,
         now: Time,
         cluster: Cluster,
@@ -311,8 +311,9 @@ impl MoveChecker {
         source.contents.check_arrival(&destination.contents(&self.map, slots))?;
 
         let mut store = destination.store.view();
-        let is_due = |it: &&KeptWrite| now < it.at + self.kept_for && slots.contains(&it.slot);
-        for KeptWrite { command, .. } in self.kept.values().filter(is_due) {
+        let is_retryable =
+            |it: &&KeptWrite| now < it.at + self.kept_for && slots.contains(&it.slot);
+        for KeptWrite { command, .. } in self.kept_writes.values().filter(is_retryable) {
             let (left, arrived) = (source.store.apply(command), store.apply(command));
             ensure(is_kept(&left) && left == arrived, Rule::I18, || {
                 let command = LogCommand::decode(command);
@@ -325,7 +326,8 @@ impl MoveChecker {
         Ok(())
     }
 
-    /// Notes the rare situations among the events. `before` is the ownership before the entry.
+    /// Records the coverage marks (rare situations) that `event` hits. `before` is the ownership
+    /// before the entry.
     fn mark(
         &mut self,
         cluster: Cluster,

@@ -1,7 +1,8 @@
 //! Checks that a destination obeys the speed limit of the shard map (rule I18).
 //!
-//! Only the times at which pieces are applied are known here. A leader fetches a piece only after
-//! the previous piece was applied. This gives a lower bound for the time of each fetch.
+//! A move copies its data in pieces. This checker sees only when each piece is applied, not when it
+//! was fetched. A leader fetches a piece only after the previous piece was applied. This gives a
+//! lower bound for the time of each fetch.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::rules::{CheckResult, Rule, ensure};
 pub(super) struct Speed {
     /// In bytes per second; 0 for no limit.
     limit: u64,
-    /// The term of the last piece under this limit, and when it was applied.
+    /// The term and the apply time of the last piece; `None` after the limit has changed.
     last: Option<(Term, Time)>,
     /// The earliest time at which the limit allows the next piece.
     allowed_at: Time,
@@ -33,8 +34,8 @@ impl Speed {
         now < self.allowed_at
     }
 
-    /// Checks a piece that was applied now. The count restarts with each new leader. The limit does
-    /// not delay catch-up pieces, which contain keys that changed during the copy.
+    /// Checks a piece that was applied now. Each new leader starts the rate limit afresh. The limit
+    /// does not delay catch-up pieces, which contain keys that changed during the copy.
     pub fn staged(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
         let last = self.last.replace((term, now));
         let Some((_, fetched_after)) = last.filter(|it| it.0 == term && self.limit != 0) else {

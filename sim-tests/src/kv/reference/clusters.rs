@@ -29,7 +29,7 @@ pub(in crate::kv) struct References {
     /// The saved answers to writes, by retry key (idempotency key). All clusters share them,
     /// because a write must be carried out only once, even if its keys move.
     answers: BTreeMap<Bytes, Answer>,
-    moves: BTreeMap<MoveId, Parcel>,
+    moves: BTreeMap<MoveId, MovedData>,
 }
 
 /// The result of applying a log entry.
@@ -58,15 +58,14 @@ pub(super) struct Slots {
 
 /// What a move carries from the source to the destination.
 #[derive(Default)]
-struct Parcel {
+struct MovedData {
     slots: BTreeSet<Slot>,
     records: BTreeMap<Bytes, Record>,
     leases: Vec<Lease>,
     /// The revision of the source after the release.
     revision: u64,
-    /// A key's own time to live starts again whenever the destination receives the key. For each
-    /// such key: the number of its lease at the destination, and when the time to live last
-    /// started.
+    /// For each key that has a TTL of its own: the number of its lease at the destination, and when
+    /// the TTL last restarted. It restarts whenever the destination receives the key.
     restarted: BTreeMap<Bytes, (u64, Time)>,
 }
 
@@ -106,20 +105,20 @@ impl References {
                 self.moves.entry(id.clone()).or_default().slots = slots.iter().copied().collect();
             }
             MoveEvent::Staged(id, piece) => {
-                let parcel = self.moves.entry(id.clone()).or_default();
+                let moved = self.moves.entry(id.clone()).or_default();
                 for key in &piece.expiring {
                     store.last_lease_number += 1;
-                    parcel.restarted.insert(key.clone(), (store.last_lease_number, now));
+                    moved.restarted.insert(key.clone(), (store.last_lease_number, now));
                 }
             }
             MoveEvent::Frozen(id) => store.freeze(self.moves.entry(id.clone()).or_default())?,
             MoveEvent::Cancelled(id, _) => {
-                // The destination may still become ready, with the leases of the parcel.
+                // Keep the leases in `MovedData`: the destination may still become ready with them.
                 let slots = std::mem::take(&mut self.moves.entry(id.clone()).or_default().slots);
                 store.slots_mut().frozen.retain(|slot| !slots.contains(slot));
             }
             MoveEvent::Ready(id) => {
-                let leases = self.moves.get(id).into_iter().flat_map(|parcel| &parcel.leases);
+                let leases = self.moves.get(id).into_iter().flat_map(|moved| &moved.leases);
                 store.slots_mut().arriving_leases =
                     leases.map(|lease| lease.id).filter(|id| *id != 0).collect();
             }
@@ -145,7 +144,8 @@ impl Reference {
         let Some(slots) = &self.slots else { return true };
         routing_keys(command).iter().all(|key| match key {
             Some(key) => self.serves(key) && !(writes && self.is_frozen(key)),
-            // The workload uses a range of several slots only together with other operations.
+            // `None` is a range that may span several slots. The workload never sends such a range
+            // on its own, so the command is accepted only if the map has no other cluster.
             None => !slots.is_shared,
         })
     }
@@ -183,43 +183,43 @@ impl Reference {
         slots.is_shared = map.members().iter().any(|member| member.id != me);
     }
 
-    fn freeze(&mut self, parcel: &mut Parcel) -> Result<(), Inconsistency> {
-        self.slots_mut().frozen.extend(&parcel.slots);
+    fn freeze(&mut self, moved: &mut MovedData) -> Result<(), Inconsistency> {
+        self.slots_mut().frozen.extend(&moved.slots);
         let map = Arc::clone(&self.slots_mut().map);
-        let moves = |key: &Bytes| parcel.slots.contains(&map.slot(key));
+        let moves = |key: &Bytes| moved.slots.contains(&map.slot(key));
         let is_divided = |it: &&Lease| it.keys.iter().any(|key| moves(key) != moves(&it.home));
         if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_divided) {
             return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
         }
-        parcel.records = self.records.clone();
-        parcel.records.retain(|key, _| moves(key));
-        parcel.leases = self.leases.values().filter(|it| moves(&it.home)).cloned().collect();
-        parcel.leases.sort_by_key(|lease| lease.id);
+        moved.records = self.records.clone();
+        moved.records.retain(|key, _| moves(key));
+        moved.leases = self.leases.values().filter(|it| moves(&it.home)).cloned().collect();
+        moved.leases.sort_by_key(|lease| lease.id);
         Ok(())
     }
 
     /// Removes the moved keys and leases without watch events, and increments the revision.
-    fn release(&mut self, parcel: &mut Parcel) {
+    fn release(&mut self, moved: &mut MovedData) {
         let Slots { map, served, frozen, .. } = self.slots_mut();
-        served.retain(|slot| !parcel.slots.contains(slot));
-        frozen.retain(|slot| !parcel.slots.contains(slot));
+        served.retain(|slot| !moved.slots.contains(slot));
+        frozen.retain(|slot| !moved.slots.contains(slot));
         let map = Arc::clone(map);
-        self.records.retain(|key, _| !parcel.slots.contains(&map.slot(key)));
-        self.leases.retain(|_, lease| !parcel.slots.contains(&map.slot(&lease.home)));
+        self.records.retain(|key, _| !moved.slots.contains(&map.slot(key)));
+        self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.home)));
         self.revision += 1;
-        parcel.revision = self.revision;
+        moved.revision = self.revision;
     }
 
     /// Adds the moved keys, which keep their revisions. The TTL of each lease with an id restarts.
-    fn activate(&mut self, parcel: Parcel, now: Time) -> Result<(), Inconsistency> {
-        self.slots_mut().served.extend(parcel.slots);
+    fn activate(&mut self, moved: MovedData, now: Time) -> Result<(), Inconsistency> {
+        self.slots_mut().served.extend(moved.slots);
         self.slots_mut().arriving_leases.clear();
-        self.revision = self.revision.max(parcel.revision) + 1;
-        self.records.extend(parcel.records);
-        for lease in parcel.leases {
+        self.revision = self.revision.max(moved.revision) + 1;
+        self.records.extend(moved.records);
+        for lease in moved.leases {
             let (id, home) = (lease.id, &lease.home);
             let (number, renewed) = match id {
-                0 => *parcel.restarted.get(home).ok_or_else(|| {
+                0 => *moved.restarted.get(home).ok_or_else(|| {
                     lease_error(format!("key {home:?} has arrived without its time to live"))
                 })?,
                 _ if self.number_of(id).is_some() => {

@@ -18,8 +18,8 @@ use crate::world::client::Response;
 use crate::world::packet::Packet;
 use crate::world::queue::{Event, ProcessEvent};
 
-/// While a round of heartbeats is confirming earlier reads, new reads are batched for this long.
-/// This equals the daemon's shortest batch window.
+/// How long new reads are collected into a batch while earlier reads are still waiting for their
+/// round of heartbeats. This equals the daemon's shortest batch window.
 const READ_BATCH_WINDOW: Duration = Duration::from_millis(1);
 
 impl<A: App> World<A> {

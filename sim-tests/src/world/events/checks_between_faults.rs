@@ -15,7 +15,7 @@ use crate::world::queue::Event;
 use crate::world::{Phase, World};
 
 /// How long a cluster may take to recover, as a multiple of the maximum election timeout.
-const HEALS_WITHIN: u32 = 10;
+const RECOVERY_TIMEOUTS_MAX: u32 = 10;
 
 /// An ongoing period in which nothing has been wrong with a cluster.
 pub(in crate::world) struct Calm {
@@ -24,20 +24,23 @@ pub(in crate::world) struct Calm {
     faults: u64,
     /// Whether all members followed one leader at some check during the period.
     had_leader: bool,
-    /// The commit index of the cluster, and the applied index of each node, when the period began.
+    /// The commit index of the cluster when the period began.
     committed: Index,
+    /// The applied index of each node when the period began.
     applied: Vec<(Machine, Index)>,
     /// The machines of the members.
     members: MachineSet,
 }
 
 impl<A: App> World<A> {
+    /// Runs periodically during the fault phase. Tracks the calm period of each cluster, and checks
+    /// the cluster once that period is long enough.
     pub(in crate::world) fn check_healing(&mut self) {
         if !matches!(self.phase, Phase::Faults) {
             return;
         }
-        let longest = self.plan.settings.election_timeout_min * 2;
-        let within = longest * HEALS_WITHIN + self.plan.disk.sync_max * 20;
+        let election_timeout_max = self.plan.settings.election_timeout_min * 2;
+        let within = election_timeout_max * RECOVERY_TIMEOUTS_MAX + self.plan.disk.sync_max * 20;
         for cluster in self.plan.clusters() {
             let number = usize::from(cluster.0);
             let before = self.calm[number].take();
@@ -51,7 +54,7 @@ impl<A: App> World<A> {
             calm.had_leader |= self.is_led(members);
             if calm.since + within <= self.now {
                 self.marks.hit(Mark::CheckedBetweenFaults);
-                if let Some(what) = self.not_healed(&calm) {
+                if let Some(what) = self.remaining_problem(&calm) {
                     let what = format!("{what} {within:?} after the last fault ended");
                     return self.break_rule(Rule::Liveness, what);
                 }
@@ -59,7 +62,7 @@ impl<A: App> World<A> {
             }
             self.calm[number] = Some(calm);
         }
-        self.schedule(longest, Event::CheckHealing);
+        self.schedule(election_timeout_max, Event::CheckHealing);
     }
 
     /// The machines of the members, or of the initial members if the cluster has not formed yet.
@@ -84,7 +87,8 @@ impl<A: App> World<A> {
             |fault: &Fault| matches!(fault, Fault::Triggered { .. } | Fault::DuringMove { .. });
         let has_fault = faults.any(|(fault, on)| on.is_some() && !is_waiting(&fault.what));
         // A disk call that began during a slow-disk fault stays slow after the fault has ended. A
-        // disk that is busy beyond this time still has such a call.
+        // normal call ends before `disk_idle`, so a disk that is busy for longer still has a slow
+        // call.
         let disk_idle = self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
         !has_fault
             && members.iter().all(|machine| {
@@ -114,7 +118,7 @@ impl<A: App> World<A> {
 
     /// Describes the problem that remains at the end of a calm period; `None` if the cluster has
     /// healed.
-    fn not_healed(&self, calm: &Calm) -> Option<String> {
+    fn remaining_problem(&self, calm: &Calm) -> Option<String> {
         if !calm.had_leader {
             return Some("the nodes do not follow one leader".to_owned());
         }

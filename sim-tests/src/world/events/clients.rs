@@ -1,6 +1,6 @@
 //! The client side of requests: sends them, follows redirects, and interprets the responses. Each
-//! client has at most one operation open (in progress). `marks` counts rare situations for
-//! coverage.
+//! client has at most one operation open (in progress). Calls of `marks.hit` only record that a
+//! rare situation occurred, to measure coverage.
 
 use std::time::Duration;
 
@@ -148,8 +148,8 @@ impl<A: App> World<A> {
                         self.marks.hit(Mark::ListContinued);
                         client.queue.push_front(open.planned);
                     }
-                    // The same key number means a different key in a lease operation, so a lease
-                    // answer must not replace the last answer recorded for that number.
+                    // Lease operations use keys of their own, but the same key numbers. So their
+                    // answers must not replace the last answer for an ordinary key.
                     if open.planned.kind != OpKind::Lease {
                         client.last_answers.insert(open.planned.key, answer.clone());
                     }

@@ -21,7 +21,7 @@ use crate::world::queue::{Event, ProcessEvent};
 use crate::wrong_files;
 
 /// After a pause, a process spends this long reading its sockets before its Raft node runs again.
-const READ_BACKLOG: Duration = Duration::from_micros(50);
+const BACKLOG_READ_TIME: Duration = Duration::from_micros(50);
 
 /// How long a process is down while its disk, a file or its `--peers` is changed.
 pub(super) const CHANGE_DOWNTIME: Duration = Duration::from_millis(100);
@@ -62,7 +62,8 @@ impl<A: App> World<A> {
         let fault = self.plan.faults[number].what;
         let target = fault.target();
         let on = target.and_then(|target| self.resolve_target(target));
-        // A change of the shard map is not counted as a fault, so it does not end a calm period.
+        // A change of the shard map is not counted as a fault, so it does not end a calm period
+        // (see `checks_between_faults.rs`).
         self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
         self.emit(TraceEvent::Fault { number, fault: &fault, on });
         if target.is_some() && on.is_none() {
@@ -88,8 +89,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Recomputes each machine's `LastingFaults` from all active faults. It starts from scratch so
-    /// that, if two faults of one kind overlap, the end of the first does not also end the second.
+    /// Recomputes each machine's `LastingFaults` from all active faults. Starting from scratch
+    /// keeps overlapping faults of one kind independent: the end of one does not end the other.
     fn apply_lasting_faults(&mut self) {
         for host in self.hosts.iter_mut() {
             if host.faults.is_log_full() {
@@ -222,7 +223,7 @@ impl<A: App> World<A> {
         if let Some(running) = host.running_mut() {
             // Keep the node busy a little longer, so that it processes everything that arrived
             // during the pause in one batch.
-            running.busy_until = running.busy_until.max(until + READ_BACKLOG);
+            running.busy_until = running.busy_until.max(until + BACKLOG_READ_TIME);
         }
         self.emit_on(machine, MachineEvent::Paused);
         if !was_paused {
@@ -237,8 +238,8 @@ impl<A: App> World<A> {
         if self.is_swapped(machine) || !self.may_damage(machine) {
             return;
         }
-        // The last undamaged disk of a cluster is not wiped either: the fresh nodes would rightly
-        // form a new, empty cluster.
+        // The last undamaged disk of a cluster is not wiped either: with all data gone, the nodes
+        // would form a new, empty cluster, and that would not be a bug.
         let cluster = self.plan.cluster_of(machine);
         let mut others = self.plan.machines_of(cluster).filter(|it| *it != machine);
         if others.all(|it| self.hosts[it].damaged || !self.has_member_data(it)) {

@@ -36,12 +36,12 @@ const LEADER_WITHIN: u32 = 10;
 const STABLE_FOR: u32 = 5;
 
 /// The lowest bandwidth that a link can have after the faults, in bytes per second.
-const SLOWEST_LINK: u64 = 50_000;
+const BANDWIDTH_MIN: u64 = 50_000;
 
 /// Extra time for the second check, because adding a node takes several steps: the node finds a
 /// member, the node being replaced has to be silent for a while, and two catch-up rounds have to
 /// finish.
-const HEALS_WITHIN: Duration = Duration::from_secs(120);
+const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
 /// A reserved fault number, used to set the quality of all links in this phase.
 const FINAL_QUALITY: usize = usize::MAX;
@@ -50,6 +50,7 @@ const FINAL_QUALITY: usize = usize::MAX;
 /// uses `FINAL_CUTS + n`.
 const FINAL_CUTS: usize = usize::MAX - 1 - CLUSTERS_MAX as usize;
 
+/// The state of the first or second check of one cluster.
 pub(in crate::world) struct Recovery {
     cluster: Cluster,
     /// The machines that keep running normally. The others are down, or receive no messages.
@@ -109,7 +110,7 @@ impl<A: App> World<A> {
         for client in &mut self.clients {
             client.target = *self.rng.pick(&machines);
         }
-        let begin = self.all_respond_at();
+        let begin = self.stalls_end_at();
         recoveries.extend(quorums.into_iter().map(|(cluster, quorum)| {
             let liveness = Liveness::begin(begin, self.bounds(cluster));
             Recovery {
@@ -125,30 +126,30 @@ impl<A: App> World<A> {
     }
 
     /// The time by which all current pauses and disk calls have ended.
-    fn all_respond_at(&self) -> Time {
+    fn stalls_end_at(&self) -> Time {
         let busy = self.hosts.iter().map(|host| host.paused_until.max(host.disk_busy_until));
         self.now.max(busy.max().unwrap_or_default())
     }
 
     /// The time limits for the recovery of the cluster.
     fn bounds(&self, cluster: Cluster) -> Bounds {
-        let longest = self.plan.settings.election_timeout_min * 2;
+        let timeout_max = self.plan.settings.election_timeout_min * 2;
         // A process that has just failed is restarted after up to two seconds.
         let restart = Duration::from_secs(3);
         // Nodes without a cluster first have to find each other.
-        let has_led = 0 < self.progress[usize::from(cluster.0)].elections;
-        let forming = if has_led { Duration::ZERO } else { Duration::from_secs(10) };
+        let had_leader = 0 < self.progress[usize::from(cluster.0)].elections;
+        let forming = if had_leader { Duration::ZERO } else { Duration::from_secs(10) };
         // Each vote waits for a disk, perhaps behind another write.
         let votes = self.plan.disk.sync_max * 2 * LEADER_WITHIN;
-        let leads = longest * LEADER_WITHIN + restart + forming + votes;
+        let leads = timeout_max * LEADER_WITHIN + restart + forming + votes;
         // Old requests may still wait for their timeout, and a follower may need a whole snapshot.
-        let settles = leads + Duration::from_secs(60) + self.snapshot_time();
-        Bounds { leads, serves: settles, settles, stable: longest * STABLE_FOR }
+        let settles = leads + Duration::from_secs(60) + self.snapshot_send_time();
+        Bounds { leads, serves: settles, settles, stable: timeout_max * STABLE_FOR }
     }
 
     /// How long sending the largest snapshot may take if nothing is lost: a round trip and a sync
     /// for each chunk, plus the transmission time on the slowest link.
-    fn snapshot_time(&self) -> Duration {
+    fn snapshot_send_time(&self) -> Duration {
         let running = self.hosts.iter().filter_map(|host| host.running());
         let largest = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
         let largest = largest.unwrap_or(0);
@@ -156,11 +157,11 @@ impl<A: App> World<A> {
         let pieces = largest / chunk_bytes.min().unwrap_or(1).max(1) + 1;
         let delay = self.plan.settings.election_timeout_min / 8;
         (delay * 2 + self.plan.disk.sync_max) * u32::try_from(pieces).unwrap_or(u32::MAX)
-            + Duration::from_secs(2 * largest / SLOWEST_LINK)
+            + Duration::from_secs(2 * largest / BANDWIDTH_MIN)
     }
 
     /// How long sending the whole log may take if a follower gets only one entry at a time.
-    fn log_time(&self, cluster: Cluster) -> Duration {
+    fn log_send_time(&self, cluster: Cluster) -> Duration {
         let settings = self.plan.machines().map(|it| self.plan.settings_of(it));
         let in_flight = settings.map(|it| it.append_bytes_max.min(it.inflight_bytes_max)).min();
         if 4096 <= in_flight.unwrap_or(0) {
@@ -171,9 +172,9 @@ impl<A: App> World<A> {
         round_trip * u32::try_from(entries).unwrap_or(u32::MAX)
     }
 
-    /// Makes the network reliable. Its delays become short, or long and nearly equal, as between
-    /// distant data centres. With equal delays no candidate has an advantage, so split votes are
-    /// likely.
+    /// Makes the network reliable. In half of the runs its delays are short. In the others they are
+    /// long and nearly equal, as between distant data centres. With equal delays no candidate has
+    /// an advantage, so split votes are likely.
     fn repair_network(&mut self) {
         if self.rng.coin() {
             let timeout = self.plan.settings.election_timeout_min;
@@ -184,7 +185,7 @@ impl<A: App> World<A> {
                 ..LinkQuality::GOOD
             };
             if self.rng.coin() {
-                quality.bytes_per_second = self.rng.log_uniform(SLOWEST_LINK, 100 * SLOWEST_LINK);
+                quality.bytes_per_second = self.rng.log_uniform(BANDWIDTH_MIN, 100 * BANDWIDTH_MIN);
                 quality.queue_bytes_max = 4 * quality.bytes_per_second;
             }
             let all = self.network.select(Links::All, |_| None);
@@ -197,8 +198,8 @@ impl<A: App> World<A> {
     fn choose_quorum(&mut self, cluster: Cluster) -> Option<MachineSet> {
         let memberships = &self.memberships[usize::from(cluster.0)];
         if memberships.is_empty() {
-            // A cluster forms only if every founder takes part. A node that was damaged before that
-            // may never take part.
+            // A cluster forms only if every founder (initial member) takes part. A founder whose
+            // disk is damaged may never be able to.
             let founders: MachineSet = self.plan.initial_members_of(cluster).collect();
             let is_whole = founders.iter().all(|it| !self.hosts[it].damaged);
             founders.iter().for_each(|it| self.start_if_down(it));
@@ -247,9 +248,9 @@ impl<A: App> World<A> {
             }
         }
         let bounds = self.bounds(cluster);
-        let more = HEALS_WITHIN + self.log_time(cluster);
+        let more = SECOND_CHECK_EXTRA_TIME + self.log_send_time(cluster);
         let [serves, settles] = [bounds.serves, bounds.settles].map(|it| it + more);
-        let liveness = Liveness::begin(self.all_respond_at(), Bounds { serves, settles, ..bounds });
+        let liveness = Liveness::begin(self.stalls_end_at(), Bounds { serves, settles, ..bounds });
         Recovery { cluster, machines, is_second_check: true, liveness, is_probing: false }
     }
 
@@ -263,7 +264,8 @@ impl<A: App> World<A> {
                 self.start_if_down(machine);
             } else {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                // Changing the incarnation cancels any start that is already scheduled.
+                // Events of an earlier incarnation are ignored, so this cancels any start that is
+                // already scheduled.
                 self.hosts[machine].incarnation += 1;
             }
         }
@@ -408,8 +410,8 @@ impl<A: App> World<A> {
         };
         let learners = membership.learners().values();
         let to_promote = learners.filter(|goal| **goal != LearnerGoal::Reader).count();
-        // A single voter promotes learners only when it has two, because a cluster of two voters
-        // stops when either fails.
+        // A cluster with one voter waits until it can promote two learners, because a cluster of
+        // two voters stops when either fails.
         let waits = membership.voters().len() == 1 && to_promote == 1;
         let runs = |node: NodeId| {
             let machine = self.machine_of_node(node);

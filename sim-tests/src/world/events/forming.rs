@@ -82,9 +82,9 @@ impl<A: App> World<A> {
     }
 
     /// Checks rule I21 (see `rules.rs`): a node forms a cluster only after every other member has
-    /// agreed to form the same cluster. An agreement counts only if it is newer than the last
-    /// change to the set of nodes that this node knows. An older answer may be outdated, because
-    /// the other node may have learned of more nodes since.
+    /// agreed to form the same cluster. An agreement counts only if it was given after this node's
+    /// set of known nodes last changed. An earlier agreement may be outdated, because the other
+    /// node may have learned of more nodes since.
     fn check_agreement(
         &mut self,
         machine: Machine,
@@ -127,7 +127,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// The answer of this machine to a hello request.
+    /// This machine's answer to a hello request, which asks for a node's identity and state.
     pub(super) fn hello(&mut self, machine: Machine) -> Result<Hello, String> {
         let host = &self.hosts[machine];
         match &host.process {

@@ -1,8 +1,8 @@
 //! Membership changes, requested either by an operator or by an empty node that wants to join.
 //!
 //! The rules are those of `raft_core` ([`admit`], [`MembershipChange`]). As in the daemon, the
-//! joining node asks any member, which forwards the request to the leader. The leader requests the
-//! node's identity before adding the node.
+//! joining node asks any member, which forwards the request to the leader. Before adding the node,
+//! the leader asks it for its identity.
 
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ impl<A: App> World<A> {
                     self.request_change(machine, MembershipChange::Remove(lost));
                     return true;
                 }
-                // The operator must check that enough nodes with intact disks remain, because the
-                // cluster only knows which nodes respond.
+                // The operator must check that enough nodes with intact disks remain. The cluster
+                // cannot check that: it only knows which nodes respond.
                 let survives = memberships.survive(|node| self.is_lost(node), Some(id));
                 // Never remove a replacement node: the lost voter that it is meant to replace would
                 // stay in the membership.
@@ -191,7 +191,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Records the newest membership in this node's log as one that may be in force.
+    /// Adds the newest membership in this node's log to the simulator's list of memberships that
+    /// may currently apply to the cluster.
     pub(super) fn note_membership(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let log = running.replica.raft().log();
@@ -266,7 +267,7 @@ impl<A: App> World<A> {
         self.restart(machine, down);
     }
 
-    /// The membership in force, according to the leader.
+    /// The current membership, according to the leader.
     pub(super) fn membership_of_leader(&self, cluster: Cluster) -> Option<&Membership> {
         let leader = self.leader_among(self.plan.machines_of(cluster))?;
         let running = self.hosts[leader].running()?;

@@ -1,5 +1,5 @@
-//! The methods of [`World`](super::World) that handle events of the queue, one file for each
-//! subject.
+//! The methods of [`World`](super::World) that handle the events in the simulator's queue, one file
+//! for each subject.
 //!
 //! ```text
 //! start -> forming -> raft <-> storage -> stop     the life of a process

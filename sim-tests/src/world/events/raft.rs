@@ -1,6 +1,6 @@
 //! The simulated raft thread of a node. In each *pass* it feeds all waiting inputs to the replica,
-//! then carries out the work that the replica requests. `marks` counts rare situations for
-//! coverage.
+//! then carries out the work that the replica requests. Calls of `marks.hit` only record that a
+//! rare situation occurred, to measure coverage.
 
 use std::time::Duration;
 
@@ -174,8 +174,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// One pass: the replica processes everything that has arrived, then its requests are carried
-    /// out.
+    /// Runs one pass: the replica processes everything that has arrived, and then the work that it
+    /// requests is carried out.
     pub(super) fn pass(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];

@@ -1,5 +1,6 @@
-//! Several clusters that share the keys: an operator gives each cluster the shard map, and requests
-//! are sent to the cluster that owns their key. After the faults, all moves of keys have to end.
+//! Sharding: the keys are divided among several clusters. An operator gives each cluster the shard
+//! map, and requests are sent to the cluster that owns their key. After the faults, all moves of
+//! keys have to end.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use crate::world::{Phase, World};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// How long the last moves may take, in steps. A step counts as one election timeout plus one sync,
-/// which is about what it takes on the slowest links. With the smallest moves and pieces, hundreds
-/// of steps are needed.
-const MOVES_END_WITHIN: u32 = 1000;
+/// The time limit for the moves that remain after the faults, as a number of protocol steps. Each
+/// step is allowed one election timeout plus one sync, which is about what a step takes on the
+/// slowest links. With the smallest batch sizes, the moves need hundreds of steps.
+const LAST_MOVES_STEPS_MAX: u32 = 1000;
 
 impl<A: App> World<A> {
     /// Whether every cluster knows which keys it owns. Client operations are skipped until then,
@@ -69,7 +70,7 @@ impl<A: App> World<A> {
     /// Begins the last check, after all clusters have recovered: the remaining moves have to end.
     pub(super) fn await_last_moves(&mut self) {
         let step = self.plan.settings.election_timeout_min + self.plan.disk.sync_max;
-        self.phase = Phase::LastMoves(self.now + step * MOVES_END_WITHIN);
+        self.phase = Phase::LastMoves(self.now + step * LAST_MOVES_STEPS_MAX);
         self.check_moves();
     }
 
@@ -89,7 +90,8 @@ impl<A: App> World<A> {
                 self.break_rule(Rule::I18, format!("long after the faults, {what}"));
             }
             Err(_) => {
-                // The plan may have left the moves paused, or very slow.
+                // The plan may have left the moves paused or throttled, so resume them without a
+                // speed limit.
                 if !has_operator {
                     self.start_operator_task(MapChange::Limit(0));
                 }

@@ -1,5 +1,6 @@
 //! How a process ends: by an orderly stop, by an error of its own, or by a crash in the middle of a
-//! storage call. `marks` counts rare situations for coverage.
+//! storage call. Calls of `marks.hit` only record that a rare situation occurred, to measure
+//! coverage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +105,8 @@ impl<A: App> World<A> {
         self.carry_out(machine, work);
     }
 
-    /// The process ends by itself. Its unsynced writes survive, because the machine keeps running.
+    /// The process exits without crashing. Its unsynced writes survive, because the machine keeps
+    /// running.
     pub(super) fn exit(&mut self, machine: Machine, exit: Exit) {
         let host = &mut self.hosts[machine];
         if !host.is_up() {
@@ -300,8 +302,8 @@ impl<A: App> World<A> {
     }
 
     /// Tells the node on machine `to` that the process of a peer has ended.
-    pub(super) fn peer_down(&mut self, to: Machine, of: Machine, node: NodeId) {
-        if !self.hosts[of].is_up()
+    pub(super) fn peer_down(&mut self, to: Machine, down_machine: Machine, node: NodeId) {
+        if !self.hosts[down_machine].is_up()
             && let Some(running) = self.hosts[to].running_mut()
         {
             running.inbox.requests.push(Input::PeerDown(node));

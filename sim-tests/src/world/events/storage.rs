@@ -1,6 +1,7 @@
 //! The simulated storage threads of a node: they write the log, create log segments, remove old
 //! files, and write and read snapshots. Each storage call has a simulated duration, and the real
-//! storage code runs at the end of that duration. `marks` counts rare situations for coverage.
+//! storage code runs at the end of that duration. Calls of `marks.hit` only record that a rare
+//! situation occurred, to measure coverage.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Runs the tasks of leaders and operators, step by step.
+//! Runs the tasks of leaders and operators, step by step. A task is background work, such as
+//! importing slots or changing the shard map.
 //!
 //! Each step gets a new [`CallId`], so its result is delivered in the same way as the result of a
-//! call. A late result of an earlier step is ignored, because no task waits for that id any more.
+//! call (a request in progress). A late result of an earlier step is ignored, because no task waits
+//! for that id any more.
 
 use std::time::Duration;
 
@@ -126,8 +128,8 @@ impl<A: App> World<A> {
         Some(Leadership { machine, incarnation: host.incarnation, term })
     }
 
-    /// Picks a machine of the cluster: one that answered the task's last request to it if possible,
-    /// otherwise a random one.
+    /// Picks a machine of the cluster. Prefers one in `reliable`, the machines that answered when
+    /// the task last asked them. Otherwise picks at random.
     fn machine_to_ask(&mut self, cluster: Cluster, reliable: MachineSet) -> Machine {
         let machines: Vec<Machine> = self.plan.machines_of(cluster).collect();
         let known = machines.iter().copied().find(|machine| reliable.contains(*machine));

@@ -1,6 +1,6 @@
-//! Faults that are injected when a process reaches a certain state (a `Moment`), such as a running
-//! election. A fault at a fixed time would usually miss such a short-lived state. While any such
-//! fault is waiting, the state is checked after every event.
+//! Faults that are injected when a process reaches a certain state (a `Moment`), such as
+//! campaigning in an election. A fault at a fixed time would usually miss such a short-lived state.
+//! While any such fault is waiting, the state is checked after every event.
 
 use raft_core::consensus::event::RoleName;
 use raft_core::replica::Input;

@@ -3,13 +3,14 @@
 //! Integers are LEB128: 7 bits per byte, the lowest first. Keys and values are stored as raw bytes,
 //! so that a value in the store can be a slice of the log entry. In the tables, the first column
 //! gives the size of a field: a number of bytes, `int` for a LEB128 integer, or `n` for a run of
-//! raw bytes. If it is empty, the row either continues the previous one or names a part that has
-//! its own table (lists, keys, compare, operation).
+//! raw bytes. If that column is empty, the row refers to a part that has its own table; the heading
+//! of each table's first column names the part. A prefix such as "put:" means that the field is
+//! present only in that case.
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 1 | kind of command and version of the format: 10 |
-//! | | the lists |
+//! | | the lists of compares and operations |
 //!
 //! | lists | field |
 //! |---|---|
@@ -27,29 +28,26 @@
 //!
 //! | compare | field |
 //! |---|---|
-//! | 1 | test: 1 version, 2 create revision, 3 mod revision, 4 value, 7 lease |
-//! | | (the same byte) 5 mod revision is in a list, 6 mod revision is not in a list |
+//! | 1 | test: 1 version, 2 create revision, 3 mod revision, 4 value, 5 mod revision is in a list, 6 mod revision is not in a list, 7 lease |
 //! | | keys |
 //! | 1 | tests 1 to 4 and 7: relation: 1 equal, 2 not equal, 3 greater, 4 less |
-//! | int | tests 1 to 3 and 7: the number |
+//! | int | tests 1 to 3 and 7: the number to compare with |
 //! | int, n | test 4: value length, value |
 //! | int, int each | tests 5 and 6: number of revisions, revisions |
 //!
 //! | operation | field |
 //! |---|---|
-//! | 1 | 1 put, 2 delete, 3 get, 4 list, 5 transaction, |
-//! | | 6 never expire, 7 expire, 8 expire with a lease, 9 query, |
-//! | | 10 rewrite with a value (fields as for put), 11 without one (fields as for get) |
+//! | 1 | kind: 1 put, 2 delete, 3 get, 4 list, 5 transaction, 6 never expire, 7 expire, 8 expire with a lease, 9 query, 10 rewrite with a value (fields as for put), 11 rewrite without a value (fields as for get) |
 //! | int, int, n, n | put: value length, key length, key, value |
 //! | | delete: keys |
 //! | int, n | get: key length, key |
-//! | 1 | list: 1 for descending order, plus 2 for keys only or 4 for the number of keys only |
+//! | 1 | list: bit flags (1 descending order, 2 keys only, 4 count only) |
 //! | int | list: limit |
 //! | int, n | list: length of the key to continue after (0 for none), key |
 //! | | list: keys, always a range |
 //! | | transaction: the lists |
-//! | int, n | 6 to 8: key length, key |
-//! | int | 7: time to live in milliseconds; 8: the id of the lease |
+//! | int, n | kinds 6 to 8: key length, key |
+//! | int | kind 7: time to live in milliseconds; kind 8: the id of the lease |
 //! | 1, 1 | query: the same flags byte as for list, then what to sort by ([`SortBy`]) |
 //! | int each | query: revision + 1 (0 for the current one), limit |
 //! | int each | query: lowest and highest create revision, lowest and highest mod revision |
@@ -57,7 +55,7 @@
 //!
 //! | compaction of the history | field |
 //! |---|---|
-//! | 1 | 4 |
+//! | 1 | kind of command: 4 |
 //! | int | the oldest revision to keep |
 
 use bytes::{BufMut, Bytes};
@@ -354,7 +352,7 @@ impl Operation {
             }
             Operation::List(query) => {
                 out.put_u8(4);
-                out.put_u8(list_kind(query.shape, query.reverse));
+                out.put_u8(list_flags(query.shape, query.reverse));
                 put_varint(out, query.limit.into());
                 put_bytes(out, query.after.as_deref().unwrap_or_default());
                 put_range(out, &query.range);
@@ -372,7 +370,7 @@ impl Operation {
                 }
             }
             Operation::Query(query) => {
-                out.put_slice(&[9, list_kind(query.shape, query.reverse), query.sort_by as u8]);
+                out.put_slice(&[9, list_flags(query.shape, query.reverse), query.sort_by as u8]);
                 query.numbers().into_iter().for_each(|number| put_varint(out, number));
                 put_range(out, &query.range);
             }
@@ -401,7 +399,7 @@ impl Operation {
             2 => Ok(Operation::Delete(Keys::decode(reader)?)),
             3 => Ok(Operation::Get(read_key(reader)?)),
             4 => {
-                let (shape, reverse) = read_list_kind(reader)?;
+                let (shape, reverse) = read_list_flags(reader)?;
                 let limit = reader.varint("limit")?;
                 let limit = u32::try_from(limit)
                     .map_err(|_| reader.malformed(format_args!("limit {limit}")))?;
@@ -434,7 +432,7 @@ impl Query {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Query, Malformed> {
-        let (shape, reverse) = read_list_kind(reader)?;
+        let (shape, reverse) = read_list_flags(reader)?;
         let sort_by = match reader.u8("order")? {
             0 => SortBy::Key,
             1 => SortBy::Version,
@@ -452,7 +450,7 @@ impl Query {
     }
 }
 
-fn list_kind(shape: ListShape, reverse: bool) -> u8 {
+fn list_flags(shape: ListShape, reverse: bool) -> u8 {
     let shape = match shape {
         ListShape::Items => 0,
         ListShape::Keys => 2,
@@ -462,7 +460,7 @@ fn list_kind(shape: ListShape, reverse: bool) -> u8 {
 }
 
 /// Returns the shape, and whether the order is descending.
-fn read_list_kind(reader: &mut Reader<'_>) -> Result<(ListShape, bool), Malformed> {
+fn read_list_flags(reader: &mut Reader<'_>) -> Result<(ListShape, bool), Malformed> {
     let flags = reader.u8("kind of list")?;
     let shape = match flags & !1 {
         0 => ListShape::Items,

@@ -2,11 +2,11 @@
 //! sharding, leases and the answers kept for retries are in the modules `ownership`, `leases` and
 //! `answers`.
 //!
-//! A [`Command`] is a list of compares, the operations to execute if all of them hold, and the
-//! operations to execute otherwise. Put, compare-and-swap, delete and batches are all expressed
-//! this way. The leader encodes a command (`encoding`) and every replica decodes it. Decoding has
-//! the same result on every replica, so an invalid command changes nothing on any of them
-//! ([`Reply::Malformed`]).
+//! A [`Command`] consists of a list of compares (conditions), the operations to execute if all of
+//! them hold, and the operations to execute otherwise. Put, compare-and-swap, delete and batches
+//! are all expressed this way. The leader encodes a command (`encoding`) and every replica decodes
+//! it. Decoding has the same result on every replica, so an invalid command changes nothing on any
+//! of them ([`Reply::Malformed`]).
 
 mod encoding;
 
@@ -217,7 +217,8 @@ pub enum Reply {
 /// Why the store does not execute a valid transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The transaction's ranges, or a lease, would have more than 100,000 keys.
+    /// The transaction's ranges cover more than 100,000 keys, or it would leave more than 100,000
+    /// keys attached to one lease.
     TooManyKeys,
     /// The transaction's results exceed 8 MiB.
     ResultsTooLarge,
@@ -318,19 +319,19 @@ impl Command {
     /// Checks a client's transaction against the limits that are the same on every node. `length`
     /// is the length of the encoded transaction.
     pub fn validate(&self, length: usize) -> Result<(), Reason> {
-        let weight = self.weight();
-        let size = length.max(weight.estimated_bytes) - weight.largest_value;
+        let measured = self.measure();
+        let size = length.max(measured.estimated_bytes) - measured.largest_value;
         if TRANSACTION_BYTES_MAX < size {
             return Err(Reason::invalid(format!(
                 "a transaction has at most 8 MiB besides its largest value, this one has {size} bytes"
             )));
         }
-        self.check_lists().map(drop)
+        self.check_branches().map(drop)
     }
 
     /// The size of the largest value that the transaction writes.
     pub fn largest_value(&self) -> usize {
-        self.weight().largest_value
+        self.measure().largest_value
     }
 
     /// The keys that decide which cluster can execute the transaction. A range contributes the
@@ -364,8 +365,9 @@ impl Command {
         ranges
     }
 
-    /// Whether the transaction may span several clusters: the slots are shared among clusters, and
-    /// `mixes_slots` holds. No cluster can execute such a transaction in one step.
+    /// Whether the transaction may span several clusters. That is the case if the shard map lists
+    /// other clusters and `mixes_slots` is true. No cluster can execute such a transaction in one
+    /// step.
     pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
         ownership.is_shared() && self.mixes_slots()
     }
@@ -399,16 +401,16 @@ impl Command {
         }
     }
 
-    fn weight(&self) -> Weight {
+    fn measure(&self) -> TransactionSize {
         let own =
             OPERATION_BYTES_MIN * (self.compares.len() + self.then.len() + self.otherwise.len());
-        let mut sum = Weight { estimated_bytes: own, largest_value: 0 };
+        let mut sum = TransactionSize { estimated_bytes: own, largest_value: 0 };
         for operation in self.operations() {
             let other = match operation {
                 Operation::Put { value, .. } | Operation::Rewrite { value: Some(value), .. } => {
-                    Weight { estimated_bytes: value.len(), largest_value: value.len() }
+                    TransactionSize { estimated_bytes: value.len(), largest_value: value.len() }
                 }
-                Operation::Transaction(inner) => inner.weight(),
+                Operation::Transaction(inner) => inner.measure(),
                 Operation::Delete(_)
                 | Operation::Get(_)
                 | Operation::List(_)
@@ -423,7 +425,7 @@ impl Command {
     }
 
     /// Validates both branches, including nested transactions. Returns the keys that are put.
-    fn check_lists(&self) -> Result<BTreeSet<&[u8]>, Reason> {
+    fn check_branches(&self) -> Result<BTreeSet<&[u8]>, Reason> {
         let mut all = BTreeSet::new();
         for list in [&self.then, &self.otherwise] {
             let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
@@ -433,7 +435,7 @@ impl Command {
                         (!keys.insert(key)).then_some(key.as_ref())
                     }
                     Operation::Transaction(inner) => {
-                        inner.check_lists()?.into_iter().find(|key| !keys.insert(key))
+                        inner.check_branches()?.into_iter().find(|key| !keys.insert(key))
                     }
                     Operation::List(query) => {
                         query.validate().map_err(Reason::invalid)?;
@@ -461,7 +463,7 @@ impl Command {
 }
 
 /// The size of a transaction, as counted against [`TRANSACTION_BYTES_MAX`].
-struct Weight {
+struct TransactionSize {
     /// `OPERATION_BYTES_MIN` for each compare and operation, and the size of all values.
     estimated_bytes: usize,
     largest_value: usize,

@@ -23,14 +23,15 @@ pub(crate) struct Boundaries {
     last: u64,
 }
 
-/// The last moves of one slot. No key changes at any of these revisions.
+/// The most recent arrival and departure of one slot. Each has a revision of its own, at which no
+/// key changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Boundary {
-    /// The revision of the previous owner when it released the slot; 0 if the slot did not arrive.
+    /// The revision of the previous owner when it released the slot; 0 if no arrival is recorded.
     pub released_at: u64,
-    /// The revision at which the slot arrived; 0 if it did not.
+    /// The revision at which the slot arrived at this cluster; 0 if no arrival is recorded.
     pub arrived_at: u64,
-    /// The revision at which the slot left again; 0 if it did not.
+    /// The revision at which the slot left this cluster; 0 if no departure is recorded.
     pub left_at: u64,
 }
 

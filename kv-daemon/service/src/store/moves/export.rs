@@ -1,5 +1,6 @@
-//! The source of a move: notes which keys of the moving slots change, reads their data in pieces,
-//! and at the end releases the slots or takes them back.
+//! The source cluster's side of a move, called an export. The source notes which keys of the moving
+//! slots change, and reads their data in pieces. At the end it either releases the slots, or
+//! cancels the move and keeps them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,8 +17,8 @@ use crate::store::ordered_map::OrderedMap;
 use crate::store::record::{COUNTER_MAX, Key, Stored};
 use crate::store::{Store, codec};
 
-/// How many keys or answers a piece contains at most. Adding them takes the destination about a
-/// millisecond.
+/// How many keys or answers a piece contains at most. The destination needs about a millisecond to
+/// add that many.
 const PIECE_ITEMS_MAX: usize = 1000;
 
 /// The maximum number of keys or answers scanned for one piece. Most of them belong to slots that
@@ -25,11 +26,11 @@ const PIECE_ITEMS_MAX: usize = 1000;
 const PIECE_VISITED_MAX: usize = 100_000;
 
 /// The size counted for each key of a piece, in addition to its name and its value.
-const RECORD_BYTES: usize = 20;
+const RECORD_OVERHEAD_BYTES: usize = 20;
 
-/// An export is cancelled if its list of changed keys is longer than the store's key count by more
-/// than this. That can only happen if many keys are created and deleted again while the move makes
-/// no progress.
+/// An export is cancelled if it has noted more changed keys than the store's key count plus this
+/// number. That can only happen if many keys are created and deleted again while the move makes no
+/// progress.
 const EXTRA_CHANGES_MAX: usize = 1_000_000;
 
 /// The keys of an export that have changed since it began. Changes are numbered from 1, and each
@@ -39,7 +40,8 @@ const EXTRA_CHANGES_MAX: usize = 1_000_000;
 pub(super) struct ChangedKeys {
     /// The [`MoveId::number`] of the export.
     pub move_number: u64,
-    /// The digest of the slots now, XOR their digest when the export began.
+    /// The XOR of two digests of the moving keys: the current one, and the one from when the export
+    /// began.
     digest_change: u64,
     by_number: OrderedMap<u64, Key>,
     numbers: OrderedMap<Key, u64>,
@@ -143,8 +145,8 @@ impl Store {
     }
 
     /// Reads the piece of an open export that begins at `from`, with about `bytes_max` bytes or a
-    /// single larger record. `None` if the export is not open. The piece that reaches the last key
-    /// also scans the whole store, to compute the digest.
+    /// single larger record. `None` if the export is not open. When a piece reaches the last key,
+    /// this method also scans the whole store to compute the digest.
     pub(crate) fn read_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Bytes> {
         let state = self.export_state(id).filter(|state| state.is_open())?;
         let (ownership, changed) = (self.ownership.as_deref()?, self.moves.changed.get(&id.to)?);
@@ -203,8 +205,8 @@ impl Store {
     }
 
     /// The slots that cannot move, each with the id of a lease that prevents it. A lease is renewed
-    /// in one cluster, so all its keys must stay in that cluster. So if a lease has a key outside
-    /// the slot of its routing key, neither slot can move.
+    /// in only one cluster, so all its keys must stay in that cluster. Therefore, if a lease has a
+    /// key outside the slot of its routing key, neither slot can move.
     fn slots_tied_by_leases(&self) -> BTreeMap<Slot, u64> {
         let mut tied = BTreeMap::new();
         let Some(ownership) = &self.ownership else { return tied };
@@ -267,7 +269,7 @@ impl PieceReader<'_> {
         for (visited, (at, answered)) in store.answers.after(last_answer.as_ref()).enumerate() {
             let is_moving = answered.routing_key.as_ref().is_some_and(|key| self.is_moving(key));
             if visited == PIECE_VISITED_MAX
-                || (is_moving && !self.take(answered.bytes(&at.1) as usize))
+                || (is_moving && !self.reserve(answered.bytes(&at.1) as usize))
             {
                 return position;
             }
@@ -283,7 +285,7 @@ impl PieceReader<'_> {
     /// Returns false if the piece has no room for the record.
     fn add_record(&mut self, key: &Key, stored: Option<&Stored>) -> bool {
         let value_bytes = stored.map_or(0, |stored| stored.value.len());
-        let fits = self.take(RECORD_BYTES + key.as_bytes().len() + value_bytes);
+        let fits = self.reserve(RECORD_OVERHEAD_BYTES + key.as_bytes().len() + value_bytes);
         if fits {
             let ttl_ms = self.store.own_ttl_ms(key.as_bytes());
             let record = stored.map(|stored| MovedRecord { stored: stored.clone(), ttl_ms });
@@ -294,7 +296,7 @@ impl PieceReader<'_> {
 
     /// Reserves room in the piece for an item, and returns whether it fits. The first item always
     /// fits.
-    fn take(&mut self, bytes: usize) -> bool {
+    fn reserve(&mut self, bytes: usize) -> bool {
         let items = self.piece.records.len() + self.piece.answers.len();
         let fits = items == 0 || (items < PIECE_ITEMS_MAX && bytes <= self.bytes_left);
         self.bytes_left = self.bytes_left.saturating_sub(bytes);

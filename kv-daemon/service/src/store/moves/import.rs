@@ -1,5 +1,6 @@
-//! The destination of a move: adds the pieces that the source has sent, and at the end serves the
-//! slots or discards their keys.
+//! The destination cluster's side of a move, called an import. The destination adds the pieces that
+//! the source sends. After the last piece, the import is "ready". At the end the destination either
+//! starts to serve the slots, or discards their keys.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,11 +18,11 @@ use super::piece::{
 use crate::store::record::Key;
 use crate::store::{Store, codec};
 
-/// What the destination has received of the open import, in addition to the keys.
+/// The state of the import in progress. The imported keys themselves are in the store's map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Staged {
     progress: ImportProgress,
-    /// The XOR of the digests of the keys.
+    /// The XOR of the digests of all keys imported so far.
     digest: u64,
     /// The arriving leases. They are granted only when this cluster starts to serve the slots, so
     /// that they begin with their full time to live.
@@ -48,7 +49,7 @@ pub struct ImportTotals {
     pub keys: u64,
     /// The size of all pieces.
     pub bytes: u64,
-    /// The most recently ended move and why it failed; `None` if it succeeded.
+    /// If the last move to end was a failure: that move, and why it failed.
     pub problem: Option<(MoveId, ImportProblem)>,
 }
 
@@ -217,8 +218,9 @@ impl Store {
     }
 
     pub(super) fn discard(&mut self, id: &MoveId, problem: ImportProblem) -> bool {
-        // The leader that proposed this may not have known that the import is ready. By now the
-        // source may have released the slots, unless it has reported that it cancelled the move.
+        // Never discard a ready import unless the source has cancelled the move: the source may
+        // already have released the slots. The leader that proposed the discard may not have known
+        // that the import was ready.
         let import = self.ownership.as_ref().and_then(|ownership| ownership.import());
         if import.is_some_and(Import::is_ready) && !matches!(problem, ImportProblem::Cancelled(_)) {
             return false;

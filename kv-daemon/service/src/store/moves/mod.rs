@@ -1,12 +1,12 @@
 //! Moves the keys of slots from one cluster (the source) to another (the destination), together
 //! with their leases and the answers kept for retries. [`carp::moves`] has the rules for the steps,
-//! and [`crate::sharding`] decides when to take them. Here they are applied to the store:
+//! and [`crate::sharding`] decides when to take them. This module applies the steps to the store:
 //!
 //! - `export`: the source notes which keys change, and reads the data in pieces (`piece`).
 //! - `import`: the destination adds the pieces to its store, where they stay hidden until it serves
 //!   their slots.
-//! - `boundaries`: both remember at which revision a slot came or left, because its history stays
-//!   with the source.
+//! - `boundaries`: both clusters remember at which revision a slot arrived or left, because the
+//!   slot's history stays with the source.
 //!
 //! No step adds or removes many keys at once, so other keys stay available throughout. In the log,
 //! a command is the byte 11, followed by a [`MoveCommand`] in the format of `store::codec`.
@@ -54,7 +54,7 @@ const FORGOTTEN_REVISIONS: u64 = 1 << 32;
 pub enum MoveCommand {
     /// At the source: a step that the destination has asked for.
     Export(MoveId, ExportStep),
-    /// At the source: take back slots that were frozen for too long.
+    /// At the source: cancel a move whose slots have been frozen (closed to writes) for too long.
     Cancel(MoveId),
     /// At the destination: begin to import these slots.
     Import(MoveId, Vec<Slot>),
@@ -64,7 +64,8 @@ pub enum MoveCommand {
     Activate(MoveId, u64),
     /// At the destination: give up the import.
     Discard(MoveId, ImportProblem),
-    /// At either: drop some of the keys that the cluster no longer needs.
+    /// At the source or the destination: delete a batch of the keys left over from a completed or
+    /// abandoned move.
     Drop,
 }
 
@@ -94,7 +95,8 @@ pub(crate) struct Moves {
     /// The last key that [`MoveCommand::Drop`] has looked at.
     dropped_up_to: Option<Key>,
     pub boundaries: Boundaries,
-    /// The highest revision of any source that has sent keys. No hidden key has a higher one.
+    /// The highest revision of any source that has sent keys. No imported key has a higher
+    /// revision.
     pub source_revision: u64,
     totals: Arc<ImportTotals>,
 }
@@ -125,7 +127,7 @@ impl MoveCommand {
 }
 
 impl Moves {
-    /// Checks moves from a snapshot. The error says what is wrong with them.
+    /// Validates this state after it was read from a snapshot. The error says what is wrong.
     pub fn validate(&self) -> Result<(), &'static str> {
         let is_valid = self.source_revision.max(self.boundaries.last()) <= COUNTER_MAX
             && self.staged.as_ref().is_none_or(|staged| staged.is_valid());
@@ -202,7 +204,7 @@ impl Store {
         }
     }
 
-    /// Changes the ownership, if there is one.
+    /// Applies `change` to the ownership. Does nothing if the cluster has no shard map.
     fn change_ownership<T: Default>(
         &mut self,
         released_at: Option<u64>,

@@ -3,8 +3,8 @@
 //! The first pieces contain all keys of the slots, in order. They are read at different times, so
 //! they do not form a consistent snapshot. The later pieces contain the keys that have changed
 //! since the move began, and the answers kept for retries. The last piece is read after the slots
-//! were frozen. With it the destination has exactly the data of the source, which a digest
-//! confirms.
+//! are frozen (closed to writes). Once the destination has applied it, both clusters have exactly
+//! the same data in these slots. A digest confirms that.
 
 use std::hash::Hasher;
 
@@ -22,7 +22,7 @@ use crate::store::record::{COUNTER_MAX, Key, Stored};
 /// these counters, and they must stay within what a snapshot can hold.
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
 
-/// The place in the data of a move at which a piece begins. The default is the beginning.
+/// A position in the data of a move, at which a piece begins. The default is the beginning.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor(pub(super) Position);
 
@@ -43,7 +43,7 @@ pub(super) enum Position {
     },
 }
 
-/// Some data of a move.
+/// One chunk of the data that a move transfers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub from: Cursor,
@@ -67,7 +67,7 @@ pub(super) struct MovedRecord {
     pub ttl_ms: Option<u64>,
 }
 
-/// What is sent only when the slots are frozen.
+/// The extra data in the last piece, which is read while the slots are frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Ending {
     /// The slots that move, each with its slot epoch.

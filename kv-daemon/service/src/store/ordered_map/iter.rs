@@ -1,5 +1,4 @@
-//! Iterates over the entries in ascending order from any key on, or in descending order from any
-//! key down.
+//! Iterates over the entries in ascending or descending order, starting at any key.
 
 use std::borrow::Borrow;
 use std::ops::Bound;

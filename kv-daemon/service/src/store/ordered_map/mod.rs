@@ -37,9 +37,9 @@ use arrayvec::ArrayVec;
 
 pub use build::Builder;
 
-/// The map. Wider nodes need less memory for reference counts and separators, but more is copied on
-/// each change while a view exists; see `docs/decisions/copy-on-write-b-tree.md`. The tests
-/// use narrow nodes to get deep trees with few keys.
+/// The map. Wider nodes need less memory for reference counts and separators, but each change has
+/// to copy more while a view exists; see `docs/decisions/copy-on-write-b-tree.md`. The tests use
+/// narrow nodes to get deep trees with few keys.
 #[derive(Clone)]
 pub struct OrderedMap<K, V, const WIDTH: usize = 32> {
     root: Node<K, V, WIDTH>,
@@ -178,9 +178,9 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
     fn make_space(&mut self, at: usize, key: &K, on_right_edge: bool) {
         let last = self.children.len() - 1;
         for distance in 1..=SIBLING_DISTANCE_MAX {
-            // Entries are shifted by balancing adjacent siblings. Each such step halves the free
-            // space that reaches the full child, so a distant sibling needs more. Moving entries is
-            // not worthwhile for less than an eighth of a node.
+            // Free space is passed to the full child by balancing one pair of adjacent siblings
+            // after another. Each step passes on only half of the space, so a more distant sibling
+            // must have more of it. Less than an eighth of a node is not worth the effort.
             let free_min = (1 << distance).max(WIDTH / 8);
             let has_space = |node: &Node<K, V, WIDTH>| node.width() + free_min <= WIDTH;
             if distance <= at && has_space(&self.children[at - distance]) {
@@ -195,7 +195,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
         self.split(at, key, on_right_edge && at == last);
     }
 
-    /// Splits the full child that this key belongs to.
+    /// Splits the full child `at`, into which `key` is about to be inserted.
     fn split(&mut self, at: usize, key: &K, on_right_edge: bool) {
         let (separator, right) = match &mut self.children[at] {
             Node::Leaf(entries) => {
@@ -282,9 +282,9 @@ fn find<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result
     search(entries, |(entry_key, _)| entry_key.borrow().cmp(key))
 }
 
-/// A binary search with branches. `slice::binary_search_by` is branch-free, so each comparison
-/// waits for the previous one. With branches, the processor predicts the result and loads the next
-/// key in the meantime.
+/// A binary search that deliberately uses conditional branches. `slice::binary_search_by` is
+/// branch-free, so each comparison waits for the previous one. With branches, the processor
+/// predicts the result and loads the next key in the meantime.
 fn search<T>(items: &[T], order: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
     let (mut low, mut high) = (0, items.len());
     while low < high {

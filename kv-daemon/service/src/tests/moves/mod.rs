@@ -1,6 +1,7 @@
-//! Tests of moving slots. Three real stores share a map of 4 slots, and the real importer moves the
-//! slots between them. At first `a` owns all slots. Time passes only when a test says so or an
-//! importer waits. After every command, the store has to be restorable from its snapshot.
+//! Tests of moving slots. Three clusters, `a`, `b` and `c`, share a shard map of 4 slots. Each has
+//! a real store and a real importer, which moves slots to its cluster. At first `a` owns all slots.
+//! Time passes only when a test says so or an importer waits. After every command, the store has to
+//! be restorable from its snapshot.
 
 mod model;
 mod stories;
@@ -27,10 +28,10 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const A: usize = 0;
 const B: usize = 1;
 
-/// Two or three keys fit into a piece.
+/// So small that a piece (one batch of copied data) holds only two or three keys.
 const SIZES: Sizes = Sizes { slots_per_move: 2, piece_bytes: 80 };
 
-/// The leader of a cluster.
+/// A cluster, represented by its leader alone.
 struct Cluster {
     store: SharedStore,
     index: usize,
@@ -68,7 +69,7 @@ impl Clusters {
         self.view(who).ownership().unwrap().state_of(key.as_bytes())
     }
 
-    /// The cluster that serves a key. Checks that there is no second one.
+    /// The cluster that serves a key. Checks that no other cluster serves it too.
     fn owner(&self, key: &str) -> Option<usize> {
         let mut owners = (0..3).filter(|who| self.state(*who, key).is_served());
         let owner = owners.next();
@@ -97,7 +98,7 @@ impl Clusters {
         assert!(matches!(self.apply(A, &set_map("a", &map)), Reply::MapSet { .. }));
     }
 
-    /// Plans a change, unless it is not possible.
+    /// Starts the plan for a change of the map. Does nothing if the change is not possible.
     fn plan(&mut self, change: Change) {
         self.change_map(|map| _ = map.plan(change).and_then(|plan| map.start_plan(&plan)));
     }
@@ -152,7 +153,7 @@ impl Clusters {
         self.all[who].input = self.carry_out(who, step);
     }
 
-    /// Runs the importer of `b` until a key has this state in a cluster.
+    /// Runs the importer of `b` until the slot of `key` is in `state` in cluster `who`.
     #[track_caller]
     fn import_until(&mut self, who: usize, key: &str, state: SlotState) {
         for _ in 0..1000 {
@@ -164,7 +165,8 @@ impl Clusters {
         panic!("{key} does not become {state:?}: {:?}", self.view(B).import_totals());
     }
 
-    /// Applies the maintenance commands that are due in a cluster after some more time.
+    /// Advances the time by `after`, then applies the maintenance commands that are due in cluster
+    /// `who`.
     fn upkeep(&mut self, who: usize, after: Duration) {
         self.now = self.now + after;
         let Cluster { store, index, .. } = &self.all[who];

@@ -9,12 +9,13 @@ use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::command::Keys;
 use crate::store::moves::ImportProblem;
 
-/// Keys with the same tag are in the same slot. The lease for `TAGS[i]` has the id `i + 1`.
+/// Hash tags: keys with the same tag are in the same slot. The lease for `TAGS[i]` has the id
+/// `i + 1`.
 const TAGS: [&str; 5] = ["{p}", "{q}", "{r}", "{s}", "{t}"];
 
 struct Model {
     clusters: Clusters,
-    /// The reference: a single store that applies each write that any cluster accepts, exactly
+    /// The reference: a single store. Each write that any cluster accepts is applied to it exactly
     /// once.
     single: Store,
     /// The writes with a retry key, each with its tag and its first reply.

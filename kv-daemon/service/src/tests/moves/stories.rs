@@ -20,9 +20,9 @@ use crate::tests::ownership::{call, failed, get, view};
 const FROZEN: Reply = Reply::WrongCluster(WrongCluster::Frozen);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns clusters whose first move has just begun, and a key with the value "1" in one of the
-/// slots of that move.
-fn with_key() -> (Clusters, String) {
+/// Returns clusters whose first move has just begun, and a key in one of the moving slots. The key
+/// has the value "1".
+fn start_move() -> (Clusters, String) {
     let mut clusters = Clusters::new();
     clusters.drain_a();
     clusters.step(B);
@@ -79,7 +79,7 @@ fn values(watch: &mut Watch, store: &Store) -> Result<Vec<Bytes>, Interruption> 
 
 #[test]
 fn a_key_keeps_its_record_and_its_next_revision_is_higher() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     (0..5).for_each(|_| _ = clusters.put(A, &key, "2"));
     let before = clusters.record(A, &key).unwrap();
     clusters.finish();
@@ -93,7 +93,7 @@ fn a_key_keeps_its_record_and_its_next_revision_is_higher() {
 
 #[test]
 fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let both = put_all([key.clone(), tag_in(&clusters, SlotState::Elsewhere)]);
     let once = encode_with_retry_key(&bytes("retry"), &both, KeepValues::Yes);
     let reply = clusters.apply(A, &once);
@@ -107,7 +107,7 @@ fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
 
 #[test]
 fn an_old_leader_neither_adds_a_piece_again_nor_discards_an_import_that_is_ready() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let piece = clusters.next_piece();
     for changed in [true, false] {
         assert_eq!(clusters.apply(B, &piece), Reply::Import { changed });
@@ -120,7 +120,7 @@ fn an_old_leader_neither_adds_a_piece_again_nor_discards_an_import_that_is_ready
 
 #[test]
 fn dropping_begins_again_at_the_first_key_when_more_slots_have_left() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let other = tag_in(&clusters, SlotState::Elsewhere);
     clusters
         .apply(A, &put_all((0..600).map(|n| format!("z{key}{n}")).chain([format!("a{other}")])));
@@ -135,7 +135,7 @@ fn dropping_begins_again_at_the_first_key_when_more_slots_have_left() {
 
 #[test]
 fn a_watch_continues_at_the_destination_only_if_it_has_seen_everything_at_the_source() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let (mut watch, mut behind) = (watch_from(&key, 1), watch_from(&key, 1));
     clusters.import_until(B, &key, SlotState::Serving);
     clusters.put(B, &key, "2");
@@ -152,7 +152,7 @@ fn a_watch_continues_at_the_destination_only_if_it_has_seen_everything_at_the_so
 
 #[test]
 fn a_read_at_a_revision_before_a_move_is_refused() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let other = tag_in(&clusters, SlotState::Elsewhere);
     clusters.import_until(B, &key, SlotState::Serving);
     let (left, arrived) = (clusters.view(A).revision(), clusters.view(B).revision());
@@ -167,15 +167,16 @@ fn a_read_at_a_revision_before_a_move_is_refused() {
 /// No key changes at the revision of a move, so this compaction leaves an empty history.
 #[test]
 fn a_store_that_is_compacted_up_to_a_move_equals_its_snapshot() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.import_until(A, &key, SlotState::Released);
     clusters.apply(A, &encode_compact(u64::MAX));
     assert_eq!(clusters.view(A).history_size(), (0, 0));
 }
 
+/// A key is hidden while a cluster holds it but does not serve its slot.
 #[test]
 fn hidden_keys_are_not_listed_counted_or_deleted() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let then = vec![Operation::Delete(Keys::Range(KeyRange::default()))];
     let delete_all = Command { then, ..Command::default() }.encode();
     clusters.import_until(A, &key, SlotState::Frozen);
@@ -197,7 +198,7 @@ fn hidden_keys_are_not_listed_counted_or_deleted() {
 
 #[test]
 fn a_lease_begins_with_its_full_time_at_the_destination() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.apply(A, &grant(7, &key));
     clusters.apply(A, &put_with(&key, "2", Expiry::WithLease { id: 7 }));
     clusters.import_until(B, &key, SlotState::Ready);
@@ -218,7 +219,7 @@ fn a_lease_begins_with_its_full_time_at_the_destination() {
 
 #[test]
 fn a_key_whose_time_ends_while_it_is_hidden_is_deleted_after_the_move() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.apply(A, &put_with(&key, "2", Expiry::After { ttl_ms: 1000 }));
     clusters.import_until(B, &key, SlotState::Ready);
     (0..2).for_each(|_| clusters.upkeep(B, SECOND));
@@ -231,7 +232,7 @@ fn a_key_whose_time_ends_while_it_is_hidden_is_deleted_after_the_move() {
 #[test]
 fn a_lease_with_keys_in_other_slots_holds_these_slots_until_it_ends() {
     for (state, is_granted_for_key) in [(SlotState::Serving, false), (SlotState::Exporting, true)] {
-        let (mut clusters, key) = with_key();
+        let (mut clusters, key) = start_move();
         let other = tag_in(&clusters, SlotState::Elsewhere);
         clusters.import_until(A, &key, state);
         clusters.apply(A, &grant(7, if is_granted_for_key { &key } else { "" }));
@@ -251,7 +252,7 @@ fn a_lease_with_keys_in_other_slots_holds_these_slots_until_it_ends() {
 
 #[test]
 fn two_leases_with_the_same_id_never_meet() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.apply(A, &grant(7, &key));
     clusters.apply(B, &grant(7, ""));
     assert_eq!(clusters.import_until_failure(), ImportProblem::LeaseExists(7));
@@ -263,7 +264,7 @@ fn two_leases_with_the_same_id_never_meet() {
 
 #[test]
 fn the_source_takes_back_slots_that_are_frozen_for_too_long() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Ready);
     for after in [Duration::ZERO, FROZEN_MAX / 2, FROZEN_MAX / 2] {
         assert_eq!(clusters.put(A, &key, "2"), FROZEN);
@@ -278,7 +279,7 @@ fn the_source_takes_back_slots_that_are_frozen_for_too_long() {
 
 #[test]
 fn a_source_without_a_leader_can_still_say_that_it_has_released_the_slots() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.import_until(A, &key, SlotState::Released);
     clusters.all[B].input = Input::Failed;
     let step = clusters.decide(B);
@@ -290,7 +291,7 @@ fn a_source_without_a_leader_can_still_say_that_it_has_released_the_slots() {
 
 #[test]
 fn copying_follows_the_speed_limit_and_stops_during_a_pause() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     (0..40).for_each(|n| _ = clusters.put(A, &format!("{key}{n}"), &"v".repeat(200)));
     let mut bytes_after = |paused, seconds: u32| {
         clusters.change_map(|map| map.set_pace(Pace { limit_bytes_per_s: 1000, paused }));
@@ -305,13 +306,13 @@ fn copying_follows_the_speed_limit_and_stops_during_a_pause() {
     assert!((2700..3300).contains(&first), "{first}");
     assert_eq!(bytes_after(true, 10), first);
     let second = bytes_after(false, 3) - first;
-    assert!((2700..3300).contains(&second), "a pause saves nothing up: {second}");
+    assert!((2700..3300).contains(&second), "no burst after a pause: {second}");
 }
 
 /// Each piece holds only one of the two keys, so the source always has more to send.
 #[test]
 fn a_move_ends_although_its_keys_change_faster_than_they_are_copied() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     for _ in 0..2000 {
         for name in ["x", "y"] {
             let command = encoded(&put(&format!("{key}{name}"), &"v".repeat(100)));
@@ -328,7 +329,7 @@ fn a_move_ends_although_its_keys_change_faster_than_they_are_copied() {
 
 #[test]
 fn a_write_waits_for_the_last_steps_of_a_move_and_a_read_of_a_frozen_key_does_not() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let write = put(&key, "2");
     let step = |clusters: &Clusters, who, call: &mut call::Call, now, input| {
         call.step(now, &view(clusters.view(who).ownership().unwrap()), input)
@@ -369,7 +370,7 @@ fn a_write_waits_for_the_last_steps_of_a_move_and_a_read_of_a_frozen_key_does_no
 #[test]
 fn a_damaged_piece_never_changes_the_data() {
     let setup = || {
-        let (mut clusters, key) = with_key();
+        let (mut clusters, key) = start_move();
         clusters.apply(A, &put_with(&key, "value", Expiry::After { ttl_ms: 5000 }));
         (clusters.next_piece(), clusters, key)
     };
@@ -393,13 +394,13 @@ fn a_damaged_piece_never_changes_the_data() {
 /// not restart.
 #[test]
 fn no_source_drives_the_revision_beyond_what_a_snapshot_can_hold() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Ready);
     let id = clusters.view(B).ownership().unwrap().import().unwrap().id.clone();
     clusters.apply(B, &MoveCommand::Activate(id, u64::MAX).encode());
     clusters.put(B, &key, "2");
 
-    let (mut clusters, _) = with_key();
+    let (mut clusters, _) = start_move();
     clusters.all[A].store.raise_revisions(COUNTER_MAX - 4);
     assert_eq!(clusters.import_until_failure(), ImportProblem::Corrupt);
 }
@@ -407,7 +408,7 @@ fn no_source_drives_the_revision_beyond_what_a_snapshot_can_hold() {
 #[test]
 fn a_move_ends_after_either_cluster_is_restored_from_a_backup_of_any_step() {
     for (who, steps) in (0..14).flat_map(|steps| [(A, steps), (B, steps)]) {
-        let (mut clusters, key) = with_key();
+        let (mut clusters, key) = start_move();
         (0..9).for_each(|n| _ = clusters.put(A, &key, &n.to_string()));
         (0..steps).for_each(|_| clusters.step(B));
         clusters.restore(who, &clusters.view(who));
@@ -425,7 +426,7 @@ fn a_move_ends_after_either_cluster_is_restored_from_a_backup_of_any_step() {
 
 #[test]
 fn a_source_that_is_restored_from_before_a_move_drops_the_slots_when_it_gets_the_map() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     let backup = clusters.view(A);
     clusters.finish();
     clusters.sync_map(B);
@@ -436,7 +437,7 @@ fn a_source_that_is_restored_from_before_a_move_drops_the_slots_when_it_gets_the
 
 #[test]
 fn a_slot_of_a_forgotten_cluster_begins_empty_at_a_revision_that_no_client_knows() {
-    let (mut clusters, key) = with_key();
+    let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Serving);
     let mut watch = watch_from(&key, clusters.view(B).revision() + 1);
     clusters.plan(Change::Weight(id("a"), 1));

@@ -31,7 +31,7 @@ const CONNECTIONS_MAX: usize = 4;
 /// How long a peer may pause in the middle of a request.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The maximum total size of the answers queued for one connection.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Encoded answers that were not sent yet, with the ids of their requests.
 type AnswerQueue = SendQueue<(u64, Parts)>;
@@ -45,7 +45,7 @@ impl Shared {
         body: BodyChunks,
     ) -> Response {
         let answers: Arc<AnswerQueue> =
-            Arc::new(SendQueue::new(IN_PROGRESS_MAX * 2, ANSWER_BYTES_MAX));
+            Arc::new(SendQueue::new(IN_PROGRESS_MAX * 2, QUEUED_ANSWER_BYTES_MAX));
         let response_body = QueueBody::new(
             answers.clone(),
             Box::new(|(id, result): (u64, Parts), chunk| put_answer(chunk, id, &result)),

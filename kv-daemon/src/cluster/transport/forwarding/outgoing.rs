@@ -2,9 +2,9 @@
 //! `/raft/propose` or `/raft/propose-large`. The answers arrive in the response body, which never
 //! ends either.
 //!
-//! Requests that are queued together are written together. Nothing is sent until the peer's
-//! response headers accept the connection, so a peer that refuses the connection has received no
-//! request.
+//! Requests that are queued together are written together. No request is sent until the peer has
+//! accepted the `POST` with status 200. So if the peer refuses the `POST`, it has not received any
+//! forwarded request.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +34,7 @@ use kv_service::request::Request;
 /// How long the peer may take to accept the connection.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Larger requests have a connection of their own, so that small ones do not wait behind them.
+/// Requests above this size use a separate connection, so that small ones do not wait behind them.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The maximum number and total size of the requests queued for one connection. An empty queue
 /// accepts one request of any size.
@@ -45,8 +45,8 @@ const QUEUED_BYTES_MAX: usize = 128 << 20;
 pub(in crate::cluster::transport) struct ForwardQueue {
     path: &'static str,
     link: PeerLink,
-    /// How long this connection may stay silent after the Raft streams with the peer had to be
-    /// reopened. After that, it is assumed to be stuck too, and is closed.
+    /// If the Raft streams with the peer were stuck and had to be reopened, this connection may be
+    /// stuck too. It is closed unless data arrives within this time.
     silence_max: Duration,
     queue: Arc<SendQueue<QueuedRequest>>,
     /// The callers that wait for an answer, by the id of their request.
@@ -111,7 +111,7 @@ struct RemoveCallerOnDrop<'a> {
 }
 
 impl RemoveCallerOnDrop<'_> {
-    /// Stops waiting, and returns the result for the caller.
+    /// Stops waiting. Returns `NothingSent` if the request is still queued, otherwise `Broken`.
     fn give_up(self) -> Forwarded {
         match lock(&self.requests.callers).remove(&self.id) {
             Some(Caller { is_sent: false, .. }) => Forwarded::NothingSent,

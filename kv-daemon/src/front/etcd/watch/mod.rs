@@ -1,5 +1,5 @@
-//! A stream with many watches: creates and cancels them, and reports their progress. `watcher`
-//! reads and sends the events of each watch.
+//! Serves an etcd `Watch` stream, which carries many watches: creates and cancels them, and reports
+//! their progress. The module `watcher` reads and sends the events of each watch.
 
 mod watcher;
 
@@ -19,7 +19,7 @@ use kv_proto::watch_request::RequestUnion;
 use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kv_service::request::ReadLevel;
 
-/// The id in a response that is not about an existing watch.
+/// The `watch_id` of a response that does not refer to one existing watch.
 const NO_WATCH: i64 = -1;
 /// How often a stream checks whether it has to end.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
                     tokio::task::yield_now().await;
                 }
             }
-            _ = check.tick() => stream.notify_of_progress().await?,
+            _ = check.tick() => stream.send_due_progress_reports().await?,
         }
         // Yield now and then, because requests and events may keep this loop busy for a long time.
         tokio::task::consume_budget().await;
@@ -176,7 +176,7 @@ impl WatchStream<'_> {
         self.call.send(WatchResponse { header, watch_id, ..Default::default() }).await
     }
 
-    async fn notify_of_progress(&mut self) -> Result<(), Status> {
+    async fn send_due_progress_reports(&mut self) -> Result<(), Status> {
         self.call.context.check()?;
         let (now, mut due) = (Instant::now(), Vec::new());
         for watcher in self.watchers.values_mut() {

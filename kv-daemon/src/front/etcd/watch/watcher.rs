@@ -29,7 +29,7 @@ use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::{Interruption, Watch};
 
-/// The size limit for a response with several revisions, or a fragment with several events. Most
+/// The size limit for a response or fragment. A single revision or event may exceed it. Most
 /// clients refuse messages of more than 4 MiB.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The approximate memory use of a watch, not counting its keys.
@@ -49,7 +49,7 @@ pub struct Watcher {
     open: Arc<OpenWatch>,
     /// Set while memory is short: the bytes that the next events need, and when the wait began.
     waits_for_memory: Option<(usize, Instant)>,
-    /// Ends the stream that [`Watcher::open`] has returned.
+    /// Ends the stream of wake-ups that [`Watcher::open`] returned.
     stop_waking: AbortHandle,
     _memory: Reservation,
 }
@@ -62,6 +62,7 @@ struct WantedEvents {
     with_previous: bool,
 }
 
+/// How far a watch has got after `send_next`.
 pub enum Position {
     /// All events before this revision were sent.
     Before(u64),
@@ -174,8 +175,11 @@ impl Watcher {
         let (header, watch_id) = (call.context.header_at(next - 1), self.id);
         let (mut rest, reservation) = (events.into_iter(), Arc::new(reservation));
         while rest.len() != 0 {
-            let count =
-                if self.wants_fragments { fitting(rest.as_slice().chunks(1)) } else { rest.len() };
+            let count = if self.wants_fragments {
+                count_events_that_fit(rest.as_slice().chunks(1))
+            } else {
+                rest.len()
+            };
             let events = rest.by_ref().take(count).map(translate).collect();
             let fragment = rest.len() != 0;
             let response =
@@ -196,9 +200,10 @@ impl Watcher {
         let mut events = self.open.read(&mut self.watch, store)?;
         let (revision, wanted) = (self.watch.next().revision, self.wanted);
         if events.first().is_some_and(|first| first.id.revision == revision) {
-            // The read has stopped inside the revision of its first event. A revision can have
-            // 100,000 events, so it is read in the background. The events read so far are dropped
-            // and read again there, so that they take no memory while this call waits for its turn.
+            // The read did not even reach the end of its first revision. A revision can have
+            // 100,000 events, so this one is read in the background. The events read so far are
+            // dropped and read again there, so that they take no memory while this call waits for
+            // its turn.
             drop(events);
             self.rewind(revision);
             let (open, store, mut watch) =
@@ -218,7 +223,7 @@ impl Watcher {
         }
         let last = last.min(self.watch.next().revision - 1);
         let revisions = events.chunk_by(|a, b| a.id.revision == b.id.revision);
-        let count = fitting(revisions.take_while(|it| it[0].id.revision <= last));
+        let count = count_events_that_fit(revisions.take_while(|it| it[0].id.revision <= last));
         if let Some(left_out) = events.get(count) {
             self.rewind(left_out.id.revision);
         }
@@ -247,9 +252,9 @@ impl Drop for Watcher {
     }
 }
 
-/// Takes groups from the front as long as they fit into one response, and returns their total
-/// number of events. The first group is always included, whatever its size.
-fn fitting<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
+/// Returns the number of events in the leading `groups` that together fit into one response. The
+/// first group is always included, whatever its size.
+fn count_events_that_fit<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {
         bytes += group.iter().map(size).sum::<usize>();
@@ -290,7 +295,7 @@ fn translate(Event { id, key, record, previous }: Event) -> kv_proto::Event {
 mod tests {
     use super::*;
 
-    /// Regression: only a fixed size per event used to be counted.
+    /// Regression: the estimate used to count a fixed size per event and leave out the keys.
     #[test]
     fn the_memory_for_fragments_includes_the_keys() {
         let (id, key) = (EventId::default(), Bytes::from(vec![7; 4096]));

@@ -10,7 +10,8 @@ use kv_client::json::insert_bytes;
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, Keys, Operation};
 
-/// Larger commands are not decoded, because that would delay the other clients of this thread.
+/// Commands above this size are not decoded, because that would delay the other clients of this
+/// thread.
 const DECODED_BYTES_MAX: usize = 16 << 10;
 
 /// Returns a JSON object with `index`, `term` and `kind`. A command that the client may see also

@@ -1,6 +1,6 @@
 //! Only the leader knows each member's replication progress. A follower therefore fetches the
-//! leader's `/cluster/status`, so that `GET /events` shows the same on every node. The answer is
-//! cached and shared by all streams.
+//! leader's `/cluster/status`, so that `GET /events` shows the same progress on every node. The
+//! answer is cached and shared by all streams.
 
 use std::time::{Duration, Instant};
 
@@ -22,8 +22,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct LeaderView(Mutex<Option<(Instant, Value)>>);
 
 impl LeaderView {
-    /// Puts what the leader knows about the members into the `status` of this node. Changes nothing
-    /// if this node leads, knows no leader, or gets no answer.
+    /// Overwrites the fields about members in this node's `status` with the leader's values.
+    /// Changes nothing if this node leads, knows no leader, or gets no answer.
     pub async fn complete(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
         let own = serving.handle.status();
         let leader = own.leader().filter(|_| !own.leads());

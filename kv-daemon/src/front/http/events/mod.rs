@@ -27,18 +27,18 @@ use crate::observe::status;
 use kv_service::request::{Failure, Reason};
 
 /// How many streams may be open on one node. Each stream has at most one request in the Raft node's
-/// queue for administrative requests, so the streams fill at most half of that queue.
+/// queue for administrative requests. With this limit, the streams fill at most half of that queue.
 const STREAMS_MAX: usize = 32;
 /// If clients need tokens, this many of the streams are reserved for admins, so that other clients
 /// cannot lock them out.
 const STREAMS_FOR_ADMINS: usize = 8;
-/// The time between two samples while nothing changes.
+/// The time between two samples (polls of the node) while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a sample that found a change. It limits the cost of a stream under load.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// While nothing changes, only one in this many samples sends the status.
-const IDLE_SAMPLES: u32 = 4;
-/// The most entries that one sample sends.
+const IDLE_SAMPLES_PER_STATUS: u32 = 4;
+/// The maximum number of log entries that one sample sends.
 const ENTRIES_MAX: usize = 16;
 
 /// What all streams of a node share.
@@ -67,7 +67,7 @@ pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused
         permit: Arc::new(permit.ok_or(Failure::without_outcome(Reason::Busy))?),
         role_changes_sent: 0,
         entries_sent: Vec::new(),
-        cursors: None,
+        log_indexes: None,
         unchanged_samples: 0,
     };
     let samples = stream::unfold(sampler, |mut sampler| async move {
@@ -84,19 +84,19 @@ struct Sampler {
     permit: Arc<OwnedSemaphorePermit>,
     /// The sequence number of the last role change that was sent.
     role_changes_sent: u64,
-    /// The positions of the newest log entries as of the last time they were fetched. These entries
-    /// are not sent again.
+    /// The positions of the log entries that the previous fetch returned. These entries are not
+    /// sent again.
     entries_sent: Vec<LogPosition>,
     /// The last, synced, committed and applied index in the previous sample, if there was one.
-    cursors: Option<[Index; 4]>,
+    log_indexes: Option<[Index; 4]>,
     unchanged_samples: u32,
 }
 
 impl Sampler {
-    /// The events of the next sample, which may be none. Returns `None` to end the stream: the node
-    /// stops or was removed, or the token is no longer valid.
+    /// Takes the next sample and returns its events; the list may be empty. Returns `None` to end
+    /// the stream, if the node is stopping or was removed, or if the token is no longer valid.
     async fn next(&mut self) -> Option<Vec<sse::Event>> {
-        if self.cursors.is_some() {
+        if self.log_indexes.is_some() {
             let is_busy = self.unchanged_samples == 0;
             tokio::time::sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
@@ -110,13 +110,15 @@ impl Sampler {
         if self.entries_sent.last() != Some(&core.last) {
             events.extend(self.new_entries(serving).await);
         }
-        let cursors = Some([core.last.index, core.durable, core.committed, core.applied]);
-        let has_changed = !events.is_empty() || self.cursors != cursors;
-        self.cursors = cursors;
+        let log_indexes = Some([core.last.index, core.durable, core.committed, core.applied]);
+        let has_changed = !events.is_empty() || self.log_indexes != log_indexes;
+        self.log_indexes = log_indexes;
         self.unchanged_samples = if has_changed { 0 } else { self.unchanged_samples + 1 };
         // Also send the status in the first sample after a change, because followers apply entries
         // a moment later.
-        if self.unchanged_samples == 1 || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES) {
+        if self.unchanged_samples == 1
+            || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
+        {
             let mut status = json!(status::cluster(node, serving));
             api.event_streams.leader_view.complete(&mut status, node, serving).await;
             events.push(event("status", &status));
@@ -137,8 +139,8 @@ impl Sampler {
         events.collect()
     }
 
-    /// The entries at the end of the log that were not sent yet. Positions are compared, and not
-    /// indexes, because a new leader may have replaced entries.
+    /// The entries at the end of the log that were not sent yet. Compares positions (index and
+    /// term) rather than indexes, because a new leader may have replaced entries.
     async fn new_entries(&mut self, serving: &Serving) -> Option<sse::Event> {
         // The request stays in the Raft node's queue even if the client disconnects. So a separate
         // task holds the stream's permit until the request is answered.

@@ -1,6 +1,6 @@
 //! `POST /carp/ask`: serves a request from another cluster, encoded with `kv_service::codec`; see
-//! `sharding::remote`. The body of a 200 contains the answer or the failure; any other status means
-//! that the request was not started.
+//! `sharding::remote`. The body of a 200 response contains the answer or the failure; any other
+//! status means that the request was not started.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use kv_service::sharding::ShardRequest;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
 /// The size limit for a request, not counting its largest value: a full transaction plus 1 MiB.
-const REST_BYTES_MAX: u64 = TRANSACTION_BYTES_MAX as u64 + (1 << 20);
+const BYTES_BESIDES_VALUE_MAX: u64 = TRANSACTION_BYTES_MAX as u64 + (1 << 20);
 
 /// Answers a request of another cluster.
 pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
@@ -32,7 +32,7 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         millis
             .ok_or_else(|| bad_param(format!("`{TIME_LEFT}` must be a number of milliseconds")))?,
     );
-    let bytes_max = context.node.value_bytes_max + REST_BYTES_MAX;
+    let bytes_max = context.node.value_bytes_max + BYTES_BESIDES_VALUE_MAX;
     let body = context.body(bytes_max).await?;
     let wrong = |why: String| {
         Problem::invalid(format!("The body is not a request of another cluster: {why}."))
@@ -65,7 +65,8 @@ async fn serve(
         (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
             Err(refused(MapRefused::OtherName { ours, theirs }.to_string()))
         }
-        // Reading a piece may visit all keys, and this thread also serves forwarded requests.
+        // Reading a piece (a batch of keys for a slot move) may scan all keys. Use another thread,
+        // because this one also serves forwarded requests.
         (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
             let store = shared.view(deadline, ReadLevel::Linearizable).await?;
             let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;

@@ -20,6 +20,7 @@ use kv_client::json::shard_map::PlannedChange;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::Store;
 
+/// The size limit for a request body that describes one change to the shard map.
 pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
 
 /// `PUT /carp`: gives this cluster its first shard map, unless another cluster would refuse that
@@ -103,7 +104,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     context.refuse_more_params_or_conditions()?;
     let text = context.body(CHANGE_BYTES_MAX).await?.bytes;
     let example = r#"{"add":{"id":"c","urls":["http://127.0.0.1:8003"]}} or {"drain":"c"}"#;
-    let change: ChangeText = parse_json(&text, example)?;
+    let change: ChangeJson = parse_json(&text, example)?;
     let before = match context.serving()?.store.ownership() {
         Some(ownership) => ownership.shard_map().clone(),
         None => first_map(context.node, context.serving()?)?,
@@ -124,7 +125,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 
 /// `POST /carp/check`: asks a node of every cluster for its map and compares it with ours. Each
 /// cluster's `state` is `same`, `older`, `newer`, `conflict` (a different map with the same epoch),
-/// or `unknown` with an `error`. 200 even if maps differ.
+/// or `unknown` with an `error`. The status is 200 even if the maps differ.
 pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let ownership = require_ownership(&context)?;
@@ -162,20 +163,20 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused>
 /// A change to the shard map, as JSON in the body of `POST /carp/plan`.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-enum ChangeText {
+enum ChangeJson {
     Add(NewMember),
     Drain(MemberId),
     Remove(MemberId),
     Weight { id: MemberId, weight: u32 },
 }
 
-impl ChangeText {
+impl ChangeJson {
     fn into_change(self) -> Change {
         match self {
-            ChangeText::Add(member) => member.into_change(),
-            ChangeText::Drain(id) => Change::Drain(id),
-            ChangeText::Remove(id) => Change::Remove(id),
-            ChangeText::Weight { id, weight } => Change::Weight(id, weight),
+            ChangeJson::Add(member) => member.into_change(),
+            ChangeJson::Drain(id) => Change::Drain(id),
+            ChangeJson::Remove(id) => Change::Remove(id),
+            ChangeJson::Weight { id, weight } => Change::Weight(id, weight),
         }
     }
 }

@@ -147,7 +147,7 @@ pub async fn make_change(
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
-/// The member that the path names.
+/// The shard map member whose id is in the request path.
 fn member_of_path(context: &RequestContext<'_>) -> Result<Member, Refused> {
     let ownership = require_ownership(context)?;
     let name = kv_service::params::key(context.path_param).ok();

@@ -38,7 +38,7 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if let Some(known) = wait {
         let mut epochs = context.node.sharding.epochs();
         let newer = epochs.wait_for(|epoch| known < *epoch);
-        // After a timeout the client already has the current map, so the answer is 304.
+        // If the wait times out, the client's map is still current, so the answer is 304.
         let _ = tokio::time::timeout_at(context.deadline.into(), newer).await;
     }
     let ownership = require_ownership(&context)?;
@@ -96,7 +96,8 @@ fn table_member((member, slots): (&carp::Member, usize)) -> Option<TableMember> 
         address: address.to_owned(),
         port: port.parse().unwrap_or(if scheme == "https" { 443 } else { 80 }),
         table_url: format!("{scheme}://{authority}/carp.txt"),
-        // Tells readers of the table not to assign keys with the hash of the draft.
+        // Warns readers of the table that keys are assigned by slot, not by the draft's hash
+        // function.
         agent: "kv-daemon(slots,see-/carp)".to_owned(),
         state_time_s: 0,
         up: member.state == MemberState::Active,
@@ -121,6 +122,7 @@ pub async fn route(mut context: RequestContext<'_>) -> Result<Response, Refused>
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
+/// `GET /carp/slots/{n}`: which cluster owns a slot, and why.
 pub async fn slot(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let ownership = require_ownership(&context)?;
@@ -195,7 +197,8 @@ fn add_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
 }
 
-/// The changes since an earlier map, or the whole map if this node no longer has the earlier one.
+/// The changes since the map of epoch `since`, or the whole current map if this node no longer has
+/// that earlier map.
 fn changes_since(context: &RequestContext<'_>, map: &ShardMap, since: u64) -> Response {
     let Some(earlier) = context.node.sharding.recent_map(since) else {
         let whole = format!("{}\n", map.to_json());
@@ -230,7 +233,7 @@ fn members_json(map: &ShardMap) -> Vec<Value> {
 /// The members, each with its slots in the form `0-3,7`.
 fn ranges_json(map: &ShardMap) -> Value {
     let mut texts = vec![String::new(); map.members().len()];
-    // Consecutive slots of one member: its index, the first slot and the last one.
+    // Runs of consecutive slots with the same owner: (member index, first slot, last slot).
     let mut runs: Vec<(usize, Slot, Slot)> = Vec::new();
     for slot in map.slots().all() {
         let owner = map.owner(slot).map(|owner| &owner.id);
