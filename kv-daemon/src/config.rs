@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use self::security::{SecurityConfig, SecurityFlags};
 use crate::memory;
 pub use crate::preflight::join_address;
-use crate::preflight::{check_reach, listens_locally, own_address};
+use crate::preflight::{check_reachability, listens_locally, own_address};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use kv_service::units::{format_size, parse_duration, parse_size};
 use raft_core::bootstrap::address::split_address;
@@ -283,7 +283,7 @@ impl Config {
         own_address(&flags.host, flags.port, flags.advertise.as_deref())?;
         let peers = parse_peers("--peers", &flags.peers)?;
         let join = parse_peers("--join", &flags.join)?;
-        check_reach(&flags.host, &[&peers[..], &join[..]].concat(), look_up)?;
+        check_reachability(&flags.host, &[&peers[..], &join[..]].concat(), look_up)?;
         let is_local = listens_locally(&flags.host, look_up);
         let security = flags.security.check(is_local, !peers.is_empty() || !join.is_empty())?;
         let limits = [

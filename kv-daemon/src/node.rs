@@ -43,7 +43,7 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
 /// may answer only at the deadline, and its answer may say whether a write was applied.
-pub const FORWARD_SLACK: Duration = Duration::from_millis(200);
+pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
 /// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
 /// is elected. If the old leader is still running, it soon learns their outcome. With a smaller
 /// value, more writes end with an unknown outcome when leadership is transferred. With a larger
@@ -181,7 +181,7 @@ impl KvNode {
         // this process formed our cluster. If our cluster is older than the process, this node may
         // simply be reusing the address of a former member of the other cluster.
         if self.forms_alone.load(Ordering::Relaxed)
-            && let Some(cluster) = serving.expected_by(status)
+            && let Some(cluster) = serving.other_cluster_listing_us(status)
         {
             return Some(Reason::ExpectedElsewhere { cluster: cluster.to_string() });
         }
@@ -325,7 +325,7 @@ impl KvNode {
     }
 
     /// Serves a request of a client or of another node, and answers by `deadline`, or up to
-    /// [`FORWARD_SLACK`] later if it was forwarded.
+    /// [`FORWARD_GRACE`] later if it was forwarded.
     pub async fn ask(
         &self,
         request: Request,
@@ -380,7 +380,7 @@ impl KvNode {
                 }
                 Step::ForwardToCluster { cluster, urls, hops } => {
                     self.sharding.forwarded.fetch_add(1, Ordering::Relaxed);
-                    let (request, give_up_at) = (call.request(), deadline + FORWARD_SLACK);
+                    let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
                     let remote = &self.sharding.remote;
                     let answer =
                         remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
@@ -487,7 +487,7 @@ impl KvNode {
     ) -> Forwarded {
         let give_up = async {
             tokio::select! {
-                () = tokio::time::sleep_until((deadline + FORWARD_SLACK).into()) => {}
+                () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
                 () = self.leader_replaced(serving, leader) => {}
             }
         };
@@ -546,7 +546,7 @@ impl Serving {
     }
 
     /// Records a peer's answer to whether this node is a member of the cluster.
-    pub fn learn_listed(&self, is_listed: bool) {
+    pub fn set_listed_as_member(&self, is_listed: bool) {
         self.is_unlisted.store(!is_listed, Ordering::Relaxed);
     }
 
@@ -558,7 +558,7 @@ impl Serving {
 
     /// If this node is a single-node cluster, returns the id of another cluster that has recently
     /// addressed it as a member.
-    pub fn expected_by(&self, status: &NodeStatus) -> Option<ClusterId> {
+    pub fn other_cluster_listing_us(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
     }

@@ -16,7 +16,8 @@ pub async fn run(session: &Session, command: MemberCommand) -> Result<(), CliErr
     match command {
         MemberCommand::List => list(session).await,
         MemberCommand::Add { name, address, learner } => {
-            let member = client.add_member(&name, &address, !learner).await.map_err(membership_error)?;
+            let member =
+                client.add_member(&name, &address, !learner).await.map_err(membership_error)?;
             report_role(session, &name, &member, learner)
         }
         MemberCommand::Promote { name } => {

@@ -167,7 +167,10 @@ mod tests {
 
     #[test]
     fn the_new_directory_is_beside_the_old_one() {
-        assert_eq!(default_new_dir(Path::new("data/node1/")).unwrap(), Path::new("data/node1.recovered"));
+        assert_eq!(
+            default_new_dir(Path::new("data/node1/")).unwrap(),
+            Path::new("data/node1.recovered")
+        );
         assert_eq!(default_new_dir(Path::new("node1")).unwrap(), Path::new("node1.recovered"));
         assert!(default_new_dir(Path::new("..")).is_err());
     }

@@ -123,7 +123,8 @@ impl RouteCache {
             (Some(_), None) => Freshness::Fresh,
             (Some(fetched), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
-                let age_max = if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
+                let age_max =
+                    if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
                 match age_max <= fetched.elapsed() {
                     true => Freshness::Stale,
                     false => Freshness::Fresh,

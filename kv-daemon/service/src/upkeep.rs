@@ -80,7 +80,7 @@ pub struct Upkeep {
 pub(crate) struct LeaderMemory {
     /// The term in which the other fields were filled.
     term: Term,
-    /// The number of the newest lease for which `ended_leases` has started a timer. The store
+    /// The number of the newest lease for which `expired_leases` has started a timer. The store
     /// numbers leases in order of creation; a number is not the id that clients see.
     last_timed_lease: u64,
     /// When each lease ends, by its number.
@@ -111,7 +111,7 @@ impl Upkeep {
         let view = store.view();
         // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
-        let (ended, oldest_answer) = (memory.ended_leases(&view, now), view.answers.oldest());
+        let (ended, oldest_answer) = (memory.expired_leases(&view, now), view.answers.oldest());
         let overdue = memory.overdue_moves(&view, now, self.frozen_max);
         let mut due = Vec::from_iter(overdue.map(|id| MoveCommand::Cancel(id.clone()).encode()));
         due.extend(compact_to.map(encode_compact));
@@ -150,7 +150,7 @@ impl LeaderMemory {
     }
 
     /// The numbers of the leases for which an `End` command must be proposed now.
-    fn ended_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
+    fn expired_leases(&mut self, store: &Store, now: Time) -> Vec<u64> {
         for (number, lease) in store.leases.after(self.last_timed_lease).take(TIMERS_PER_CALL) {
             self.last_timed_lease = *number;
             self.set_end(*number, now + Duration::from_millis(lease.ttl_ms));
@@ -244,7 +244,7 @@ mod tests {
         let write = Command { then: vec![put, expire], ..Command::default() }.encode();
         for _ in 0..3 * TIMERS_PER_CALL {
             store.apply(&write);
-            memory.ended_leases(&store, Time(0));
+            memory.expired_leases(&store, Time(0));
         }
         assert_eq!(memory.ends.len(), memory.by_time.len());
         assert!(memory.ends.len() <= TIMERS_PER_CALL + 2, "{}", memory.ends.len());

@@ -36,7 +36,7 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
         let has_leader = status.leader().is_some();
         if has_leader {
             leader_seen_at = Instant::now();
-            serving.learn_listed(true);
+            serving.set_listed_as_member(true);
         } else if SEARCH_AFTER <= leader_seen_at.elapsed() {
             let listed_address = search(serving, &known, node.tls.nodes.as_deref()).await;
             if listed_address.is_some_and(|it| canonical(&it) != canonical(&node.me.address)) {
@@ -102,7 +102,7 @@ async fn search(serving: &Serving, known: &[PeerSpec], tls: Option<&ClientTls>) 
         if let Some(listed) = hello.set.iter().find(|it| it.node_id == me) {
             listed_address = Some(listed.address.clone());
         }
-        serving.learn_listed(hello.set.is_empty() || listed_address.is_some());
+        serving.set_listed_as_member(hello.set.is_empty() || listed_address.is_some());
         if membership.member(id).is_some_and(|member| member.address != address) {
             serving.peers.set_address(id, address);
         }

@@ -150,7 +150,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
 /// The error text if this node is a single-node cluster, although another cluster expects a member
 /// at its address.
 fn expected_elsewhere(serving: &Serving, status: &NodeStatus) -> Option<String> {
-    let other = serving.expected_by(status)?;
+    let other = serving.other_cluster_listing_us(status)?;
     Some(format!(
         "cluster {other} expects a member at this address, but this node is a cluster of its own. If it has \
          lost its disk: stop it, delete its data directory, and start it again with --join and the address of \

@@ -55,8 +55,11 @@ pub async fn run(node: Arc<KvNode>) {
             is_initial_map_done = proposer.propose_initial_map().await;
         }
         let Some(ownership) = serving.store.ownership() else { continue };
-        let others =
-            if asks_all { ownership.others().collect() } else { clusters_to_poll_often(&ownership) };
+        let others = if asks_all {
+            ownership.others().collect()
+        } else {
+            clusters_to_poll_often(&ownership)
+        };
         let reports = clusters::reports(&node, others, ownership.shard_map().epoch()).await;
         let reports: Vec<Report> = reports.into_iter().flatten().collect();
         // Read the ownership again: it may have changed while the clusters were asked.

@@ -324,7 +324,12 @@ fn transactions_belong_to_one_cluster(clusters: &ThreeClusters, map: &ShardMap) 
         assert_eq!(done.json()["results"][1]["list"]["count"], 1, "{port}: {}", done.text());
         let spans_clusters = txn(*port, json!([put(&of_a), put(&of_b)]));
         let owners = json!({"a": [&of_a], "b": [&of_b]});
-        assert_eq!((spans_clusters.status, &spans_clusters.json()["owners"]), (409, &owners), "{}", spans_clusters.text());
+        assert_eq!(
+            (spans_clusters.status, &spans_clusters.json()["owners"]),
+            (409, &owners),
+            "{}",
+            spans_clusters.text()
+        );
         let mixed = txn(*port, json!([put(&of_a), {"delete": {"prefix": "t"}}]));
         assert!(mixed.status == 400 && mixed.text().contains("{tag}"), "{}", mixed.text());
     }

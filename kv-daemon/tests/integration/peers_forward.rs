@@ -29,7 +29,8 @@ fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
     let hold = two.service.hold_answers();
     // Some values are larger than 64 KiB and are sent on another connection.
     let sizes: Vec<usize> = (0..300).map(|n| if n % 50 == 7 { 70_000 + n } else { n }).collect();
-    let calls: Vec<_> = sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG_TIMEOUT)).collect();
+    let calls: Vec<_> =
+        sizes.iter().map(|size| one.forward(NodeId(2), put(*size), LONG_TIMEOUT)).collect();
     wait_until("all requests have arrived", || two.service.calls().len() == 300);
     assert!(calls.iter().all(|call| !call.is_finished()));
     hold.notify_waiters();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::support::daemon::{Exit, Setup};
 use crate::support::sandbox::Sandbox;
-use kv_daemon::preflight::{check_reach, own_address};
+use kv_daemon::preflight::{check_reachability, own_address};
 use raft_core::bootstrap::PeerSpec;
 
 fn peers(list: &str) -> Vec<PeerSpec> {
@@ -48,14 +48,14 @@ fn peers_on_other_machines_need_a_reachable_host() {
         ("0.0.0.0", "db2.example:8002"),
         ("10.0.0.1", "db2.example:8002"),
     ] {
-        assert_eq!(check_reach(host, &peers(list), resolve), Ok(()), "{host} {list}");
+        assert_eq!(check_reachability(host, &peers(list), resolve), Ok(()), "{host} {list}");
     }
     for (host, list) in [
         ("127.0.0.1", "localhost:8002,db2.example:8003"),
         ("localhost", "10.0.0.2:8002"),
         ("::1", "unknown.example:8002"),
     ] {
-        let error = check_reach(host, &peers(list), resolve).expect_err(list);
+        let error = check_reachability(host, &peers(list), resolve).expect_err(list);
         assert!(error.contains("--host 0.0.0.0") && error.contains("--advertise"), "{error}");
     }
 }

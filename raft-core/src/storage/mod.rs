@@ -386,7 +386,8 @@ impl Storage {
                 SnapshotWrite::Install(meta) => (meta, true),
                 SnapshotWrite::Mark(meta) => (meta, false),
             };
-            if refused.contains(&(write.id, meta.position)) || is_marked_or_superseded(state, meta) {
+            if refused.contains(&(write.id, meta.position)) || is_marked_or_superseded(state, meta)
+            {
                 continue;
             }
             let restarts_log = installed && state.positions.contradicts(meta.position);

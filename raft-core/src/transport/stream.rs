@@ -460,7 +460,11 @@ mod tests {
         outgoing.heard(at(8), &reply(1));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)));
         outgoing.heard(at(20), &reply(2));
-        assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)), "heartbeat 2 was not timed");
+        assert_eq!(
+            outgoing.round_trip(),
+            Some(Duration::from_millis(8)),
+            "heartbeat 2 was not timed"
+        );
         outgoing.push(at(100), heartbeat(3));
         outgoing.heard(at(116), &reply(3));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(9)));

@@ -113,7 +113,12 @@ impl World {
         }
         for ask in machine.bootstrap.wake(self.now) {
             let (restarts, address) = (self.restarts[at], ask.address);
-            self.in_flight.push(InFlight::Request { requester: at, restarts, ask: ask.id, address });
+            self.in_flight.push(InFlight::Request {
+                requester: at,
+                restarts,
+                ask: ask.id,
+                address,
+            });
         }
     }
 
@@ -250,7 +255,11 @@ fn no_cluster_forms_before_all_nodes_have_answered() {
             world.deliver(0);
         }
     }
-    assert!(world.wait_reason(0).contains("host:8003 (no answer within 1 s)"), "{}", world.wait_reason(0));
+    assert!(
+        world.wait_reason(0).contains("host:8003 (no answer within 1 s)"),
+        "{}",
+        world.wait_reason(0)
+    );
     world.settle();
     assert_eq!(world.live_clusters().len(), 1);
 }

@@ -46,7 +46,8 @@ fn membership() -> impl Strategy<Value = Membership> {
         let mut learners: BTreeMap<NodeId, LearnerGoal> = BTreeMap::new();
         learners.extend(readers.pop_last().map(|id| (id, LearnerGoal::Replacement(NodeId(first)))));
         learners.extend(readers.into_iter().map(|id| (id, LearnerGoal::Reader)));
-        learners.extend(ids_where(&|role, _| role == 3).into_iter().map(|id| (id, LearnerGoal::Voter)));
+        learners
+            .extend(ids_where(&|role, _| role == 3).into_iter().map(|id| (id, LearnerGoal::Voter)));
         let outgoing = ids_where(&|role, joint| role == 2 || (role == 0 && joint));
         let members = all.iter().map(|(id, (member, _))| (NodeId(*id), member.clone())).collect();
         Membership::new(members, voters, outgoing, learners).expect("valid by construction")

@@ -274,7 +274,9 @@ fn next_line(rng: &mut Rng, story: &Story, step: usize, fault_rate: u64) -> Stri
         }
         93 if chance_percent(rng, 30 * fault_rate) => format!("crash {node} kept={}", rng.below(3)),
         93..95 => format!("restart {node}"),
-        95 if chance_percent(rng, 20 * fault_rate) && node != other => format!("cut {node}->{other}"),
+        95 if chance_percent(rng, 20 * fault_rate) && node != other => {
+            format!("cut {node}->{other}")
+        }
         95 if chance_percent(rng, 10 * fault_rate) => format!("cut {node}"),
         95 | 96 => "heal".to_string(),
         97 if node != other => format!("peer-down {node} {other}"),

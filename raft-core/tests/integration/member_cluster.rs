@@ -89,7 +89,11 @@ fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
     network.heal();
     let results: Vec<_> = submitted.into_iter().map(|(command, it)| (command, it.wait())).collect();
     let commands = old_leader.read(|ledger| ledger.commands.clone()).wait().unwrap();
-    assert_eq!(commands.iter().collect::<BTreeSet<_>>().len(), commands.len(), "a command was applied twice");
+    assert_eq!(
+        commands.iter().collect::<BTreeSet<_>>().len(),
+        commands.len(),
+        "a command was applied twice"
+    );
     for (number, (command, result)) in results.into_iter().enumerate() {
         match result {
             Ok(reply) => assert_eq!(commands[reply - 1], command),

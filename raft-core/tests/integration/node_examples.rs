@@ -87,7 +87,9 @@ impl Process {
     /// Waits until the node is a member, and returns its id. Skips the test harness's output.
     fn ready(&self) -> String {
         let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
-        lines.find_map(|line| Some(line.split_once("ready: ")?.1.to_owned())).expect("the process starts")
+        lines
+            .find_map(|line| Some(line.split_once("ready: ")?.1.to_owned()))
+            .expect("the process starts")
     }
 
     fn ask(&mut self, line: &str) -> String {

@@ -105,7 +105,8 @@ impl World {
         let (Term(term), last) = (self.model.hard_state.term, self.model.last.index.0);
         match action {
             Action::Append { writes, entries, length } => {
-                let write = |number| self.next_write(term, last + number * entries, entries, length);
+                let write =
+                    |number| self.next_write(term, last + number * entries, entries, length);
                 let writes: Vec<Write> = (0..writes).map(write).collect();
                 self.write(&writes);
             }
@@ -121,7 +122,8 @@ impl World {
                 if self.model.log.first().is_none_or(|oldest| first <= oldest.index().0) {
                     return;
                 }
-                let (hard_state, truncate_from) = (Some(self.vote_in_next_term()), Some(Index(first)));
+                let (hard_state, truncate_from) =
+                    (Some(self.vote_in_next_term()), Some(Index(first)));
                 let next = self.next_write(term + 1, first - 1, entries, 20);
                 self.write(&[Write { hard_state, truncate_from, ..next }]);
             }

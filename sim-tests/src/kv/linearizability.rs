@@ -233,8 +233,7 @@ impl<'a, M: Model> Search<'a, M> {
                     None => self.set_hash ^ hash_of(candidate.call),
                 };
                 let visits = self.visited.entry((set, next.clone())).or_default();
-                let is_subset =
-                    |used: &Vec<u32>| used.iter().zip(&self.used).all(|(a, b)| a <= b);
+                let is_subset = |used: &Vec<u32>| used.iter().zip(&self.used).all(|(a, b)| a <= b);
                 if visits.iter().any(is_subset) {
                     if let Some(group) = candidate.group {
                         self.used[group] -= 1;

@@ -151,11 +151,11 @@ described_enum! {
     /// a message arrived more than a minute after it was sent
     ArrivedAfterAMinute,
     /// a vote arrived after the candidate had restarted
-    VoteForEarlierLife,
+    VoteArrivedAfterRestart,
     /// a message of a leader arrived after its process had ended
     MessageOfDeadLeader,
     /// a log was truncated while several writes were under way
-    TruncatedUnderWrites,
+    TruncatedDuringWrites,
     /// a vote took longer than an election timeout
     SlowVote,
     /// a follower received an entry larger than its own entry size limit

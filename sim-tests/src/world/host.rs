@@ -52,7 +52,7 @@ pub(super) struct Host<A: App> {
     pub(super) disk_busy_until: Time,
     pub(super) faults: LastingFaults,
     /// The last time at which a full-disk fault left no space for the log.
-    pub(super) log_was_full: Option<Time>,
+    pub(super) log_last_full_at: Option<Time>,
     /// The disk was damaged, so the node is not required to recover.
     pub(super) damaged: bool,
     /// How the process is started.
@@ -156,7 +156,7 @@ pub(super) struct RunningNode<A: App> {
     /// When the raft thread can begin its next pass (one round of work).
     pub(super) busy_until: Time,
     /// Whether a pass is already scheduled for when the raft thread is no longer busy.
-    pub(super) pass_due: bool,
+    pub(super) is_pass_scheduled: bool,
     /// The earliest scheduled wake-up of the replica.
     pub(super) wake_at: Time,
     pub(super) log: LogThread,
@@ -238,7 +238,7 @@ impl<A: App> Host<A> {
             paused_until: Time(0),
             disk_busy_until: Time(0),
             faults: LastingFaults::default(),
-            log_was_full: None,
+            log_last_full_at: None,
             damaged: false,
             flags: StartFlags::Peers,
             has_alias: false,
@@ -281,7 +281,7 @@ impl LastingFaults {
 
 impl FormingProcess {
     /// Updates `candidate_cluster` from the current state of `bootstrap`.
-    pub(super) fn update_known_cluster(&mut self, now: Time) {
+    pub(super) fn update_candidate_cluster(&mut self, now: Time) {
         if let NodeState::Fresh { digest } = self.bootstrap.hello().state
             && digest != self.candidate_cluster.id
         {

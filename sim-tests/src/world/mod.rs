@@ -85,7 +85,7 @@ pub struct World<A: App> {
     /// a certain state.
     triggers: Vec<usize>,
     /// The machines that have applied commands since `triggers` was last checked.
-    have_applied: MachineSet,
+    machines_that_applied: MachineSet,
     /// For each node and cluster id: when the node last answered that it would form that cluster.
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
@@ -165,7 +165,7 @@ impl<A: App> World<A> {
             free_packets: Vec::new(),
             active_faults: vec![None; plan.faults.len()],
             triggers: Vec::new(),
-            have_applied: MachineSet::default(),
+            machines_that_applied: MachineSet::default(),
             agreed_at: BTreeMap::new(),
             memberships: plan.clusters().map(|_| Memberships::default()).collect(),
             progress: vec![ClusterProgress::default(); plan.clusters.into()],

@@ -65,7 +65,8 @@ impl Serialize for ResultList<'_> {
                 }
                 OperationResult::Transaction { succeeded, results } => {
                     // Do not trust the count or the depth: the results may come from another node.
-                    let nested_count = if depth == 1 { 0 } else { left.len().min(*results as usize) };
+                    let nested_count =
+                        if depth == 1 { 0 } else { left.len().min(*results as usize) };
                     let (inside, rest) = left.split_at(nested_count);
                     left = rest;
                     list.serialize_element(&Named(

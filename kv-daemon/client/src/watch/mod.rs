@@ -88,7 +88,8 @@ impl Client {
         let deadline = Instant::now() + self.settings().timeout;
         let knows_members =
             self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
-        let scope = Scope::Range { cluster: None, knows_members, watched: WatchedClusters::default() };
+        let scope =
+            Scope::Range { cluster: None, knows_members, watched: WatchedClusters::default() };
         let first = watch(routes.all_servers(), scope);
         match routes.members().as_slice() {
             [] => first.spawn(),
@@ -218,7 +219,10 @@ impl ClusterWatch {
             attempt += 1;
             // Give up on a removed cluster only once it stops answering, because it may still have
             // events that the watch has not received.
-            if attempt % self.servers.list().len() == 0 && 1 < attempt && !self.sync_with_map().await {
+            if attempt % self.servers.list().len() == 0
+                && 1 < attempt
+                && !self.sync_with_map().await
+            {
                 return;
             }
             if timeout < failing_since.elapsed() {
@@ -350,7 +354,9 @@ impl ClusterWatch {
         server: &ServerUrl,
         deadline: Instant,
     ) -> Result<(), String> {
-        let Scope::Range { cluster, knows_members, watched } = &mut self.scope else { return Ok(()) };
+        let Scope::Range { cluster, knows_members, watched } = &mut self.scope else {
+            return Ok(());
+        };
         if !self.client.settings().use_shard_map {
             return Ok(());
         }

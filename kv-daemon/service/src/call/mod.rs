@@ -161,11 +161,15 @@ impl Call {
                 Ok(()) => self.attempt(now, view),
                 Err(reason) => self.fail(reason, Outcome::NotApplied),
             },
-            (Stage::Proposing, Input::Proposed(proposed)) => self.on_proposal_outcome(now, view, proposed),
+            (Stage::Proposing, Input::Proposed(proposed)) => {
+                self.on_proposal_outcome(now, view, proposed)
+            }
             (Stage::Proposing, Input::NoRoom) => self.fail(Reason::Quota, Outcome::NotApplied),
             (Stage::AtBarrier, Input::Barrier(result)) => self.on_barrier_result(now, view, result),
             (Stage::Reading, Input::WrongCluster) => self.attempt(now, view),
-            (Stage::Forwarding, Input::Forwarded(result)) => self.on_forward_result(now, view, result),
+            (Stage::Forwarding, Input::Forwarded(result)) => {
+                self.on_forward_result(now, view, result)
+            }
             (Stage::Waiting, Input::Waited | Input::DeadlinePassed) => self.on_wait_over(now, view),
             // The write that was sent may still be applied.
             (Stage::Proposing | Stage::Forwarding, Input::DeadlinePassed) => {
@@ -389,7 +393,12 @@ impl Call {
         step(self.hops + 1)
     }
 
-    fn on_proposal_outcome(&mut self, now: Time, view: &View<'_>, outcome: proposals::Outcome<Reply>) -> Step {
+    fn on_proposal_outcome(
+        &mut self,
+        now: Time,
+        view: &View<'_>,
+        outcome: proposals::Outcome<Reply>,
+    ) -> Step {
         match outcome {
             // The slot moved after the command was proposed. `view` has its new owner.
             proposals::Outcome::Applied {
@@ -423,7 +432,12 @@ impl Call {
     }
 
     /// The command was refused before it entered the log.
-    fn on_proposal_refused(&mut self, now: Time, view: &View<'_>, refusal: ProposalRefusal) -> Step {
+    fn on_proposal_refused(
+        &mut self,
+        now: Time,
+        view: &View<'_>,
+        refusal: ProposalRefusal,
+    ) -> Step {
         let reason = match refusal {
             ProposalRefusal::NotLeader { leader: Some(leader) } if leader != view.me => {
                 return self.forward(None, |hops| Step::Forward { to: leader, hops });

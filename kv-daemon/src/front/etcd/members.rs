@@ -11,7 +11,7 @@ use warp::http::{Method, StatusCode};
 
 use super::context::{Context, TIMEOUT};
 use crate::cluster::discovery::{self, AskError};
-use crate::node::FORWARD_SLACK;
+use crate::node::FORWARD_GRACE;
 use kv_client::ServerUrl;
 use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use kv_proto::status::{Code, Status};
@@ -123,7 +123,7 @@ async fn change(
     let headers = context.authorization.iter().map(|it| (AUTHORIZATION, it.clone())).collect();
     let is_removal = method == Method::DELETE;
     let answer =
-        discovery::ask(address, tls, method, &target, body, headers, TIMEOUT + FORWARD_SLACK);
+        discovery::ask(address, tls, method, &target, body, headers, TIMEOUT + FORWARD_GRACE);
     let answer = answer.await.map_err(|error| match error {
         AskError::NothingSent(_) => Status::NO_LEADER,
         AskError::NoAnswer(_) => Status::TIMED_OUT,

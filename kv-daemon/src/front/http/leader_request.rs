@@ -10,7 +10,7 @@ use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use super::reply::{self, Problem, Response};
 use super::request::Refused;
 use crate::cluster::discovery::{self, AskError, NodeAnswer};
-use crate::node::{FORWARD_SLACK, KvNode, Serving};
+use crate::node::{FORWARD_GRACE, KvNode, Serving};
 use kv_client::headers::FORWARDED;
 use kv_client::tls::ClientTls;
 use kv_service::call::LEADER_WAIT_MAX;
@@ -74,7 +74,7 @@ impl LeaderRequest<'_> {
         let target = format!("{}?timeout={}ms{flag}", self.path, left.as_millis().max(1));
         // Wait a little past the deadline: the leader answers at the deadline, and may know whether
         // the change was applied.
-        let timeout = left + FORWARD_SLACK;
+        let timeout = left + FORWARD_GRACE;
         let (method, body) = (self.method.clone(), self.body.clone());
         let mut forwarded = HeaderMap::from_iter([(FORWARDED.clone(), HeaderValue::from(1))]);
         if let Some(authorization) = headers.get(AUTHORIZATION) {

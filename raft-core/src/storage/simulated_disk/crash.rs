@@ -240,7 +240,9 @@ impl LossPattern {
             LossPattern::LoseAll => 0,
             LossPattern::KeepAll => count as u64,
             LossPattern::KeepFirst => rng.below(count as u64 + 1),
-            LossPattern::KeepWithChance(chance) => return (0..count).map(|_| rng.chance(chance)).collect(),
+            LossPattern::KeepWithChance(chance) => {
+                return (0..count).map(|_| rng.chance(chance)).collect();
+            }
         };
         (0..count as u64).map(|at| at < first).collect()
     }

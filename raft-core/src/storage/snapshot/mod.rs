@@ -183,8 +183,9 @@ impl SnapshotStore {
         let mut sending = self.shared.sending.lock().unwrap_or_else(PoisonError::into_inner);
         // A follower may restart at offset 0 because it found damage. In that case do not reuse the
         // open file, so that it is verified again.
-        let usable =
-            |file: &SendingFile| file.reader.meta() == meta && (offset != 0 || !file.is_past_first_chunk);
+        let usable = |file: &SendingFile| {
+            file.reader.meta() == meta && (offset != 0 || !file.is_past_first_chunk)
+        };
         let mut read = || -> Result<Option<Bytes>, StorageError> {
             let mut file = match sending.iter().position(usable) {
                 Some(at) => sending.remove(at),

@@ -109,7 +109,10 @@ fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), 
     one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
     let arrived = lock(&two.0.received).iter().filter(|it| flood.contains(&it.id)).count();
     // A transport that delivers on the sender's thread has no queue.
-    ensure(!two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS, "queues are bounded")
+    ensure(
+        !two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS,
+        "queues are bounded",
+    )
 }
 
 impl Process {

@@ -124,7 +124,7 @@ mod proof {
     use hmac::{Hmac, KeyInit, Mac};
     use sha2::Sha256;
 
-    use super::{Greeting, DeadlineStream};
+    use super::{DeadlineStream, Greeting};
 
     pub(super) fn write(
         to: &mut DeadlineStream<'_>,
@@ -166,7 +166,10 @@ impl DeadlineStream<'_> {
 
     /// Calls `attempt` (a read or write) with the remaining time. Retries after a timeout or an
     /// interruption until the deadline has passed.
-    fn retry_until_deadline(&self, mut attempt: impl FnMut(Duration) -> io::Result<usize>) -> io::Result<usize> {
+    fn retry_until_deadline(
+        &self,
+        mut attempt: impl FnMut(Duration) -> io::Result<usize>,
+    ) -> io::Result<usize> {
         loop {
             let left = self.timeout.saturating_sub(self.began.elapsed());
             if left.is_zero() {
@@ -195,7 +198,9 @@ impl Read for DeadlineStream<'_> {
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stream = self.stream;
-        self.retry_until_deadline(|left| stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes)))
+        self.retry_until_deadline(|left| {
+            stream.set_write_timeout(Some(left)).and_then(|()| stream.write(bytes))
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::Shared;
-use super::handshake::{self, Purpose, DeadlineStream};
+use super::handshake::{self, DeadlineStream, Purpose};
 use crate::codec::FRAME_BYTES_MAX;
 use crate::membership::MEMBERS_MAX;
 use crate::node::lock;

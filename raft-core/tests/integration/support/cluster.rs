@@ -268,7 +268,8 @@ impl Cluster {
             self.outcomes.insert(number, outcome);
         }
         for (ReadId(number), read) in work.reads {
-            let floor = self.committed_at_read_start.remove(&number).expect("each request has one answer");
+            let floor =
+                self.committed_at_read_start.remove(&number).expect("each request has one answer");
             let is_old = read.is_ok_and(|index| index < floor);
             assert!(!is_old, "{id} reads at {read:?}, but {floor} was committed before");
             lines.push(format!("{id} {}", print::read(number, &read)));

@@ -248,7 +248,8 @@ impl SafetyChecker {
             "{id} is the first to commit {position}, but does not lead"
         );
         assert!(
-            is_quorum(membership, holders) || is_quorum(&latest_committed_membership(live, status), holders),
+            is_quorum(membership, holders)
+                || is_quorum(&latest_committed_membership(live, status), holders),
             "{id}@{term} commits {position}, which is synced only on {holders:?} of {membership}"
         );
     }

@@ -29,7 +29,9 @@ pub fn meta(input: &[u8]) -> bool {
     // Correct the two length fields: the length of the file and the length of the name.
     for (at, uncounted_bytes) in [(12, 0), (28, 44)] {
         if let Some(length) = file.get_mut(at..at + 4) {
-            length.copy_from_slice(&(input.len().saturating_sub(uncounted_bytes) as u32).to_le_bytes());
+            length.copy_from_slice(
+                &(input.len().saturating_sub(uncounted_bytes) as u32).to_le_bytes(),
+            );
         }
     }
     if let Some((contents, crc)) = file.split_last_chunk_mut::<4>() {

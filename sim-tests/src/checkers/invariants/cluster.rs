@@ -491,7 +491,9 @@ impl<A: App> ClusterRules<A> {
     ) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         match &message.body {
-            Body::PreVote { .. } | Body::RequestVote { .. } => process.campaign.record_request(message),
+            Body::PreVote { .. } | Body::RequestVote { .. } => {
+                process.campaign.record_request(message)
+            }
             Body::InstallSnapshot { meta, offset, .. } => {
                 let pause = view.plan().settings.election_timeout_min * 4 / 5;
                 let transfer = process.transfers.entry(message.to).or_default();

@@ -51,7 +51,7 @@ impl<A: App> World<A> {
                 continue;
             }
             let mut calm = before.unwrap_or_else(|| self.calm_from_now(cluster, members));
-            calm.had_leader |= self.is_led(members);
+            calm.had_leader |= self.follow_one_leader(members);
             if calm.since + within <= self.now {
                 self.marks.hit(Mark::CheckedBetweenFaults);
                 if let Some(what) = self.remaining_problem(&calm) {

@@ -94,7 +94,7 @@ impl<A: App> World<A> {
     fn apply_lasting_faults(&mut self) {
         for host in self.hosts.iter_mut() {
             if host.faults.is_log_full() {
-                host.log_was_full = Some(self.now);
+                host.log_last_full_at = Some(self.now);
             }
             host.faults = LastingFaults::default();
         }

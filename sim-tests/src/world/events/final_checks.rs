@@ -387,7 +387,7 @@ impl<A: App> World<A> {
         let machines = self.serving_machines(recovery);
         let is_healed = !recovery.is_second_check || self.is_healed(recovery.cluster);
         ClusterStatus {
-            has_leader: self.is_led(machines),
+            has_leader: self.follow_one_leader(machines),
             idle: self.clients.iter().all(|client| client.is_idle()),
             converged: is_healed && self.has_settled(machines),
             elections: self.progress[usize::from(recovery.cluster.0)].elections,
@@ -424,7 +424,7 @@ impl<A: App> World<A> {
     }
 
     /// Whether all machines of the quorum follow a leader that is one of them.
-    pub(super) fn is_led(&self, quorum: MachineSet) -> bool {
+    pub(super) fn follow_one_leader(&self, quorum: MachineSet) -> bool {
         let mut followed = quorum.iter().map(|machine| {
             let raft = self.hosts[machine].running()?.replica.raft();
             raft.leader().map(|leader| (raft.term(), leader))

@@ -49,7 +49,7 @@ impl<A: App> World<A> {
             return;
         }
         let requests = process.bootstrap.wake(local);
-        process.update_known_cluster(now);
+        process.update_candidate_cluster(now);
         let candidate_cluster = process.candidate_cluster;
         let decision = process.bootstrap.decision().clone();
         if !matches!(decision, BootstrapDecision::Wait(_)) {
@@ -171,7 +171,7 @@ impl<A: App> World<A> {
         let local = host.clock.read(now);
         let Process::Forming(process) = &mut host.process else { return };
         process.bootstrap.handle_answer(local, request_id, answer);
-        process.update_known_cluster(now);
+        process.update_candidate_cluster(now);
         self.bootstrap_wake(machine);
     }
 

@@ -77,7 +77,7 @@ impl<A: App> World<A> {
         let Some(running) = self.hosts[to].running() else { return };
         let is_vote = matches!(message.body, Body::VoteReply { granted: true });
         if is_vote && sent < running.started {
-            self.marks.hit(Mark::VoteForEarlierLife);
+            self.marks.hit(Mark::VoteArrivedAfterRestart);
         }
         if message.body.is_from_leader() && !self.hosts[from].is_up() {
             self.marks.hit(Mark::MessageOfDeadLeader);
@@ -136,13 +136,13 @@ impl<A: App> World<A> {
     pub(in crate::world) fn request_pass(&mut self, machine: Machine) {
         let now = self.now;
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        if running.pass_due {
+        if running.is_pass_scheduled {
             return;
         }
         if running.busy_until <= now {
             return self.pass(machine);
         }
-        running.pass_due = true;
+        running.is_pass_scheduled = true;
         let at = running.busy_until;
         self.schedule_at(machine, at, ProcessEvent::RaftPass);
     }
@@ -150,7 +150,7 @@ impl<A: App> World<A> {
     /// Runs a pass that was postponed, for example because the thread was busy.
     pub(in crate::world) fn scheduled_pass(&mut self, machine: Machine) {
         if let Some(running) = self.hosts[machine].running_mut() {
-            running.pass_due = false;
+            running.is_pass_scheduled = false;
             self.request_pass(machine);
         }
     }
@@ -293,7 +293,7 @@ impl<A: App> World<A> {
         }
         if let Some(running) = self.hosts[machine].running_mut() {
             if write.truncate_from.is_some() && 1 < running.unsynced().count() {
-                self.marks.hit(Mark::TruncatedUnderWrites);
+                self.marks.hit(Mark::TruncatedDuringWrites);
             }
             running.log.queued.push(write);
         }
@@ -359,7 +359,7 @@ impl<A: App> World<A> {
         for event in events.drain(..) {
             match event {
                 StateEvent::Applied { at, command, replies_digest, state_digest } => {
-                    self.have_applied.insert(machine);
+                    self.machines_that_applied.insert(machine);
                     let command = &command;
                     let applied =
                         MachineEvent::Applied { at, command, replies_digest, state_digest };

@@ -115,7 +115,7 @@ impl<A: App> World<A> {
             inbox: Inbox::default(),
             started: self.now,
             busy_until: self.now,
-            pass_due: false,
+            is_pass_scheduled: false,
             wake_at: Time::NEVER,
             log: LogThread::default(),
             segment_job: None,

@@ -85,7 +85,7 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
         let had_room = !host.faults.is_log_full()
-            && host.log_was_full.is_none_or(|at| at + LOG_RETRIES_WITHIN < now);
+            && host.log_last_full_at.is_none_or(|at| at + LOG_RETRIES_WITHIN < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };
         let writes = running.log.writing.take().expect("a call was running");

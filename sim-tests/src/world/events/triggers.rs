@@ -18,7 +18,7 @@ use crate::world::host::{Host, Process, ReadJob, RunningNode};
 impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
     pub(in crate::world) fn fire_triggers(&mut self) {
-        let have_applied = std::mem::take(&mut self.have_applied);
+        let machines_that_applied = std::mem::take(&mut self.machines_that_applied);
         for number in self.triggers.clone() {
             let fault = self.plan.faults[number].what;
             let (victim, effect) = match fault {
@@ -26,7 +26,7 @@ impl<A: App> World<A> {
                     (self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment)), effect)
                 }
                 Fault::DuringMove { step, role, effect, .. } => {
-                    (self.leader_in_move(have_applied, step, role), effect)
+                    (self.leader_in_move(machines_that_applied, step, role), effect)
                 }
                 _ => continue,
             };
