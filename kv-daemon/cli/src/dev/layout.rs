@@ -1,5 +1,6 @@
 //! The clusters and nodes in a `kv dev` directory: clusters `a`, `b`, `c` ..., nodes `a1`, `a2`
-//! ..., each with its port. The layout is chosen once, because a node cannot change its address.
+//! ..., each with its port. The layout is chosen once, so that each node keeps its address after a
+//! restart.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
