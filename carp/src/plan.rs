@@ -1,7 +1,6 @@
 //! Computes which member should own which slot: exact quotas, met with the fewest possible moves.
 //! 1. The quota of a member (cluster) is its share of the slots by weight, rounded down. The slots
-//! that are
-//!    left go one by one to the members with the largest remainders.
+//!    that are left go one by one to the members with the largest remainders.
 //! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`], a
 //!    pseudo-random number derived from the member and the slot).
 //! 3. Each free slot goes to a member that is below its quota: the one with the lowest ratio of
