@@ -1,4 +1,5 @@
 //! Computes which member should own which slot: exact quotas, met with the fewest possible moves.
+//!
 //! 1. The quota of a member (cluster) is its share of the slots by weight, rounded down. The slots
 //!    that are left go one by one to the members with the largest remainders.
 //! 2. Each member above its quota gives up the slots with the highest cost ([`Contender::cost`], a
