@@ -36,7 +36,7 @@ pub(crate) struct Arrival {
     pub client_epoch: Option<u64>,
     /// Whether another node has forwarded the request.
     pub is_forwarded: bool,
-    /// Whether the request has already waited as long as the last steps of a move usually take.
+    /// Whether the request has already waited long enough for a normal slot handover to finish.
     pub has_waited: bool,
 }
 

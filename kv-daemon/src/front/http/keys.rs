@@ -105,7 +105,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
 }
 
 /// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: writes of
-/// large values, and reads at an old revision, which go through all later changes.
+/// large values, and reads at an old revision. Such a read has to scan all changes made since that
+/// revision.
 pub fn ask_in_background(
     context: &RequestContext<'_>,
     request: Request,

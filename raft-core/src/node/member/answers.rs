@@ -43,8 +43,8 @@ pub(super) fn answer<S: StateMachine, T: MemberTransport>(
     }
 }
 
-/// Records the caller's address. If the caller expects a member at this node's address and this
-/// node has no cluster, then this node was that member and has lost its disk.
+/// Records the caller's address. Also detects a lost disk: this node belongs to no cluster, but the
+/// caller's cluster has a member at this address.
 fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
     match (member.cluster.get(), &member.bootstrap) {
         (Some(cluster), _) if *cluster != caller.cluster => {
@@ -167,7 +167,8 @@ fn change<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer
     }
 }
 
-/// Returns the running node if this node is `leader`, the node that the sender believes to lead.
+/// Returns this node's handle if it is running and its id is `leader`. The sender sets `leader` to
+/// the node that it believes is the leader.
 fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
     member.node.get().filter(|node| node.id() == leader)
 }

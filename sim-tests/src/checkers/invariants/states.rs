@@ -168,7 +168,8 @@ mod tests {
         assert_eq!(broken_rule(states.applied(TWO, at(2), &command("b"), 7, None)), Rule::I13);
         states.started(TWO);
         assert_eq!(broken_rule(states.applied(TWO, at(1), &command("c"), 7, None)), Rule::I13);
-        // The reference gives the digest of the state at index 16, which no other node has reached.
+        // No other node has reached index 16, so the wrong digest is detected by comparing it with
+        // that of the reference.
         let state = Kv::digest(&states.reference);
         assert_eq!(
             broken_rule(states.applied(ONE, at(16), &command("d"), 8, Some(state ^ 1))),

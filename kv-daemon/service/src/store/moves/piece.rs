@@ -36,7 +36,7 @@ pub(super) enum Position {
     Changes {
         /// The number of the last change that was sent.
         change: u64,
-        /// The last answer that the source has looked at.
+        /// How far the source has scanned the answers that it keeps for retries.
         answer: Option<AnswerPosition>,
         /// The digest that the slots had when the move began.
         digest_at_begin: u64,
@@ -77,7 +77,8 @@ pub(super) struct Ending {
     pub digest: u64,
 }
 
-/// A lease with an id, and its keys.
+/// A lease and the keys attached to it. Its id is never 0: that id stands for the time to live of a
+/// single key, which is sent in [`MovedRecord`].
 pub(super) type MovedLease = (Lease, Vec<Key>);
 
 impl Cursor {
@@ -115,7 +116,8 @@ fn is_key(key: &Key) -> bool {
 }
 
 impl Store {
-    /// The time to live of a key that has one of its own.
+    /// The time to live that was set directly on this key. `None` if the key does not expire, or
+    /// expires with a lease that a client created.
     pub(super) fn own_ttl_ms(&self, key: &[u8]) -> Option<u64> {
         self.leases.of_key(key).filter(|lease| lease.id == 0).map(|lease| lease.ttl_ms)
     }
