@@ -138,7 +138,7 @@ impl fmt::Display for ShardMapError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ShardMapError::TooLong { length } => {
-                write!(f, "{length} bytes; a shard map has at most {JSON_BYTES_MAX}")
+                write!(f, "the shard map has {length} bytes; the limit is {JSON_BYTES_MAX}")
             }
             ShardMapError::Json(error) => write!(f, "not a shard map in JSON: {error}"),
             ShardMapError::Version(version) => {
@@ -158,7 +158,7 @@ impl fmt::Display for ShardMapError {
                 write!(f, "the shard map has no members; list at least one")
             }
             ShardMapError::TooManyMembers { found } => {
-                write!(f, "{found} members; a shard map has at most {MEMBERS_MAX}")
+                write!(f, "the shard map has {found} members; the limit is {MEMBERS_MAX}")
             }
             ShardMapError::Member(error) => error.fmt(f),
             ShardMapError::DuplicateMember(id) => write!(f, "two members have the name {id}"),
@@ -198,12 +198,12 @@ impl fmt::Display for ShardMapError {
             ),
             ShardMapError::ConflictingEpoch(epoch) => write!(
                 f,
-                "the shard map in force has epoch {epoch} too, but different content; use \
+                "the current shard map also has epoch {epoch}, but different content; use \
                  a larger epoch"
             ),
             ShardMapError::InconsistentSlotEpoch(slot) => write!(
                 f,
-                "the epoch of slot {slot} is inconsistent with the shard map in force; \
+                "the epoch of slot {slot} is inconsistent with the current shard map; \
                  make the new map with kv carp plan --out FILE"
             ),
             ShardMapError::OwnerMissing(id) => write!(
@@ -300,7 +300,7 @@ impl ShardMap {
             slots_planned: (self.slots_planned != 0).then_some(self.slots_planned),
             pace: (self.pace != Pace::default()).then_some(self.pace),
         };
-        serde_json::to_string(&json).expect("strings and numbers always become JSON")
+        serde_json::to_string(&json).expect("strings and numbers always serialize")
     }
 
     /// Parses the output of [`ShardMap::to_json`], from any release that uses the same format

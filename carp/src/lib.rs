@@ -19,7 +19,7 @@
 //! // One cluster owns every slot; a second one takes half of them, and nothing else moves.
 //! let mut map = ShardMap::new("kv", member("cluster-1"))?;
 //! let plan = map.plan(Change::Add(member("cluster-2")))?;
-//! assert_eq!(plan.moved(), 8192);
+//! assert_eq!(plan.moved_slot_count(), 8192);
 //! map.apply_plan(&plan)?;
 //! assert_eq!((map.epoch().0, map.slot_counts()), (2, vec![8192, 8192]));
 //!

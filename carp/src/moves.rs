@@ -127,7 +127,7 @@ impl fmt::Display for CancelReason {
         match self {
             CancelReason::NotPlanned => write!(f, "its shard map does not plan this move"),
             CancelReason::FrozenTooLong => {
-                write!(f, "the destination took too long for the last step, while writes waited")
+                write!(f, "the destination took too long to finish while writes were blocked")
             }
             CancelReason::TooManyChanges => {
                 write!(f, "too many keys have changed while the slots were copied")
@@ -177,14 +177,14 @@ impl Ownership {
         if may_begin {
             self.moves.last_import = id.number;
             self.moves.import = Some(Import { id, slots, received: None });
-            self.derive_slots();
+            self.recompute_slot_states();
         }
         may_begin
     }
 
     /// Records that all data of the open import has arrived. `received` is the result of
-    /// [`Ownership::exported`] at the source. Returns false if it names slots that are not being
-    /// imported.
+    /// [`Ownership::exported_slots`] at the source. Returns false if it names slots that are not
+    /// being imported.
     pub fn complete_import(&mut self, received: Vec<(Slot, u32)>) -> bool {
         let is_importing = |(slot, _): &(Slot, u32)| {
             self.map.slots().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
@@ -193,7 +193,7 @@ impl Ownership {
         let import = self.moves.import.as_mut().filter(|import| is_valid && !import.is_ready());
         let Some(import) = import else { return false };
         import.received = Some(received);
-        self.derive_slots();
+        self.recompute_slot_states();
         true
     }
 
@@ -206,7 +206,7 @@ impl Ownership {
             let owner = (self.cluster.clone(), slot_epoch.saturating_add(1));
             self.moves.unpublished.insert(slot, owner);
         }
-        self.derive_slots();
+        self.recompute_slot_states();
         true
     }
 
@@ -217,14 +217,14 @@ impl Ownership {
             return false;
         };
         self.moves.leftovers.extend(import.slots);
-        self.derive_slots();
+        self.recompute_slot_states();
         true
     }
 
     /// Records that the keys of all slots in the state [`SlotState::Dropping`] have been dropped.
     pub fn finish_dropping(&mut self) {
         self.moves.leftovers.clear();
-        self.derive_slots();
+        self.recompute_slot_states();
     }
 
     fn may_import(&self, slot: Slot, from: &MemberId) -> bool {
@@ -258,7 +258,7 @@ impl Ownership {
     }
 
     /// The slots of an open move, each with its slot epoch. Empty for any other move.
-    pub fn exported(&self, id: &MoveId) -> Vec<(Slot, u32)> {
+    pub fn exported_slots(&self, id: &MoveId) -> Vec<(Slot, u32)> {
         let export = self.open_exports().filter(|(open, _)| open == id);
         export.flat_map(|(_, it)| &it.slots).map(|slot| (*slot, self.owner(*slot).1)).collect()
     }
@@ -301,17 +301,17 @@ impl Ownership {
 
     /// Stops writes to the slots of a move that is being copied.
     pub fn freeze(&mut self, id: &MoveId) {
-        if let Some(export) = self.open_export(id) {
+        if let Some(export) = self.open_export_mut(id) {
             export.state = ExportState::Frozen;
-            self.derive_slots();
+            self.recompute_slot_states();
         }
     }
 
     /// Gives the frozen slots of a move to the destination. Call this only after the destination
     /// has reported that it is ready. `revision` is passed on to the destination.
     pub fn release(&mut self, id: &MoveId, revision: u64) {
-        let exported = self.exported(id);
-        let frozen = self.open_export(id).filter(|export| export.state == ExportState::Frozen);
+        let exported = self.exported_slots(id);
+        let frozen = self.open_export_mut(id).filter(|export| export.state == ExportState::Frozen);
         let Some(export) = frozen else {
             // Either the move has ended, and `cancel` does nothing, or this cluster was restored
             // from a backup that was taken before the freeze.
@@ -321,7 +321,7 @@ impl Ownership {
         for (slot, slot_epoch) in exported {
             self.moves.unpublished.insert(slot, (id.to.clone(), slot_epoch.saturating_add(1)));
         }
-        self.derive_slots();
+        self.recompute_slot_states();
     }
 
     /// Takes the slots of a move back, unless the move has ended.
@@ -335,11 +335,11 @@ impl Ownership {
     fn record_export(&mut self, id: &MoveId, slots: Vec<Slot>, state: ExportState) {
         if id.from == self.cluster && self.others().any(|other| other.id == id.to) {
             self.moves.exports.insert(id.to.clone(), Export { number: id.number, slots, state });
-            self.derive_slots();
+            self.recompute_slot_states();
         }
     }
 
-    fn open_export(&mut self, id: &MoveId) -> Option<&mut Export> {
+    fn open_export_mut(&mut self, id: &MoveId) -> Option<&mut Export> {
         let is_open = self.export_state(id).is_some_and(ExportState::is_open);
         self.moves.exports.get_mut(&id.to).filter(|_| is_open)
     }

@@ -139,7 +139,7 @@ impl fmt::Display for MapRefused {
                 let noun = if *keys == 1 { "key" } else { "keys" };
                 write!(
                     f,
-                    "the cluster that would get the map holds {keys} {noun} in slots that the map \
+                    "the receiving cluster holds {keys} {noun} in slots that the map \
                      assigns to other clusters; a cluster that has keys cannot join other clusters, \
                      so add empty clusters to it instead (kv carp add)"
                 )
@@ -228,7 +228,7 @@ impl Ownership {
         if let Some(import) = next.moves.import.take_if(is_over) {
             next.moves.leftovers.extend(import.slots);
         }
-        next.derive_slots();
+        next.recompute_slot_states();
         next
     }
 
@@ -328,7 +328,7 @@ impl Ownership {
 
     /// The slots that this cluster owns although its map does not show that yet, each with its slot
     /// epoch. The coordinator (the map's first member) passes them to [`ShardMap::publish`].
-    pub fn gained(&self) -> Vec<(Slot, u32)> {
+    pub fn gained_slots(&self) -> Vec<(Slot, u32)> {
         let ours = self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
         ours.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()
     }
@@ -338,7 +338,7 @@ impl Ownership {
     pub fn to_json(&self) -> String {
         let (cluster, moves) = (self.cluster.clone(), self.moves.clone());
         let text = OwnershipText { cluster, map: self.map.to_json(), moves };
-        serde_json::to_string(&text).expect("strings and numbers always become JSON")
+        serde_json::to_string(&text).expect("strings and numbers always serialize")
     }
 
     /// Reads what [`Ownership::to_json`] writes.
@@ -347,7 +347,7 @@ impl Ownership {
     /// A sentence that says what is wrong with the text.
     pub fn from_json(text: &[u8]) -> Result<Ownership, String> {
         if OWNERSHIP_BYTES_MAX < text.len() {
-            return Err(format!("{} bytes, at most {OWNERSHIP_BYTES_MAX} are allowed", text.len()));
+            return Err(format!("{} bytes exceed the limit of {OWNERSHIP_BYTES_MAX}", text.len()));
         }
         let OwnershipText { cluster, map, moves } =
             serde_json::from_slice(text).map_err(|error| error.to_string())?;
@@ -372,7 +372,7 @@ impl Ownership {
     fn new(cluster: MemberId, map: ShardMap, moves: MoveRecords) -> Ownership {
         let (map, slots, counts) = (Arc::new(map), Vec::new(), Default::default());
         let mut ownership = Ownership { cluster, map, moves, slots, counts, slots_digest: 0 };
-        ownership.derive_slots();
+        ownership.recompute_slot_states();
         ownership
     }
 
@@ -381,7 +381,7 @@ impl Ownership {
     }
 
     /// Computes the state of each slot. Must be called after each change of `map` or `moves`.
-    pub(crate) fn derive_slots(&mut self) {
+    pub(crate) fn recompute_slot_states(&mut self) {
         let me = self.map.members().iter().position(|member| member.id == self.cluster);
         let by_map = |owner: &u16| match Some(usize::from(*owner)) == me {
             true => SlotState::Serving,

@@ -141,13 +141,13 @@ impl Plan {
     }
 
     /// The number of slots that move. No plan with these quotas could move fewer.
-    pub fn moved(&self) -> usize {
+    pub fn moved_slot_count(&self) -> usize {
         self.moves.iter().map(|one| one.slots.len()).sum()
     }
 
     /// The share of all slots that moves, from 0 to 1.
     pub fn moved_fraction(&self) -> f64 {
-        self.moved() as f64 / self.slot_owners.len() as f64
+        self.moved_slot_count() as f64 / self.slot_owners.len() as f64
     }
 }
 
@@ -192,7 +192,7 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
 /// The number of slots that each contender (member) should own. `held` lists how many slots each
 /// member owns now. The quotas add up to the number of slots, or are all 0 if every weight is 0.
 pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> Vec<usize> {
-    assert_eq!(contenders.len(), held.len(), "one number of held slots for each contender");
+    assert_eq!(contenders.len(), held.len(), "`held` has one count per contender");
     let total: u64 = contenders.iter().map(|one| u64::from(one.weight)).sum();
     if total == 0 {
         return vec![0; contenders.len()];

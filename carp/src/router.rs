@@ -61,7 +61,7 @@ impl Moved {
 
     /// As JSON, on one line.
     pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("strings and numbers always become JSON")
+        serde_json::to_string(self).expect("strings and numbers always serialize")
     }
 }
 
@@ -192,7 +192,7 @@ impl Router {
     }
 
     /// Records that the answer to a request for a newer copy was "304 Not Modified".
-    pub fn not_modified(&mut self) {
+    pub fn on_not_modified(&mut self) {
         self.newest_epoch = self.map.epoch;
     }
 

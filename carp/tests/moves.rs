@@ -60,7 +60,7 @@ impl Scenario {
             0 => _ = b.begin_import(id.clone(), vec![*slot]),
             1 => a.begin_export(id, &[*slot], map.epoch(), |_| None),
             2 => a.freeze(id),
-            3 => _ = b.complete_import(a.exported(id)),
+            3 => _ = b.complete_import(a.exported_slots(id)),
             4 => a.release(id, 7),
             _ => _ = b.activate(id),
         }
@@ -98,9 +98,9 @@ fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
     }
     let (owner, slot_epoch) = scenario.a.owner(scenario.slot);
     assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source knows more than its map");
-    let gained = scenario.b.gained();
+    let gained = scenario.b.gained_slots();
     scenario.change_map(|map| assert!(map.publish(&id("b"), &gained)));
-    assert_eq!((scenario.states(), scenario.b.gained()), ((Dropping, Serving), Vec::new()));
+    assert_eq!((scenario.states(), scenario.b.gained_slots()), ((Dropping, Serving), Vec::new()));
     scenario.a.finish_dropping();
     assert_eq!(scenario.states(), (Elsewhere, Serving));
 }
@@ -266,14 +266,14 @@ impl Model {
     }
 
     fn publish(&mut self, who: usize) {
-        let gained = self.clusters[who].gained();
+        let gained = self.clusters[who].gained_slots();
         self.change_map(|map| map.publish(&id(NAMES[who]), &gained));
     }
 
     /// A member is removed only when it has the newest map and no slot is on its way to it.
     fn remove(&mut self, who: usize) {
         let own = &self.clusters[who];
-        let is_idle = own.import().is_none() && own.gained().is_empty();
+        let is_idle = own.import().is_none() && own.gained_slots().is_empty();
         if is_idle && own.shard_map() == self.newest() && self.plan(Change::Remove(id(NAMES[who])))
         {
             self.sent.retain(|(id, _)| index(&id.to) != who);
@@ -309,7 +309,7 @@ impl Model {
             (None, _) => Step::Export(import.slots.clone(), own.shard_map().epoch()),
             (Some(ExportState::Exporting), _) => Step::Freeze,
             (Some(ExportState::Frozen), _) => {
-                Step::Complete(source.exported(&import.id), self.data[from])
+                Step::Complete(source.exported_slots(&import.id), self.data[from])
             }
         };
         Some((import.id.clone(), step))

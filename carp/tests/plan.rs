@@ -31,7 +31,7 @@ fn a_plan_says_what_moves() {
     let plan = map.plan(Change::Weight(id("two"), 3)).unwrap();
     let [only] = plan.moves() else { panic!("{:?}", plan.moves()) };
     assert_eq!((&only.from, &only.to, only.slots.len()), (&id("one"), &id("two"), 4));
-    assert_eq!((plan.moved(), plan.moved_fraction()), (4, 0.25));
+    assert_eq!((plan.moved_slot_count(), plan.moved_fraction()), (4, 0.25));
     map.apply_plan(&plan).unwrap();
     assert_eq!(map.slot_counts(), [4, 12]);
 }

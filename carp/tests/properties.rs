@@ -116,7 +116,7 @@ proptest! {
 
             // The plan lists exactly the slots that move, and no plan could move fewer.
             let moved = before.diff(&map);
-            prop_assert_eq!(plan.moved(), moved.len());
+            prop_assert_eq!(plan.moved_slot_count(), moved.len());
             let counts = |map: &ShardMap| -> BTreeMap<MemberId, usize> {
                 let ids = map.members().iter().map(|one| one.id.clone());
                 ids.zip(map.slot_counts()).collect()

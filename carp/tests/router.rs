@@ -22,7 +22,7 @@ fn map() -> ShardMap {
 }
 
 /// The map from `map()` after cluster `two` has taken over all slots.
-fn taken_over() -> ShardMap {
+fn map_with_new_owner() -> ShardMap {
     let mut map = map();
     for change in [Change::Add(Member::new(id("two"), url("two"))), Change::Drain(id("one"))] {
         map.apply_plan(&map.plan(change).unwrap()).unwrap();
@@ -68,26 +68,26 @@ fn two_clusters_that_point_at_each_other_are_not_followed_in_circles() {
 fn a_newer_copy_keeps_redirects_that_are_even_newer() {
     let mut router = Router::new(map());
     assert!(router.on_redirect(&moved(&map(), "three", 9, 9)));
-    assert_eq!(router.update(taken_over()), Ok(true));
+    assert_eq!(router.update(map_with_new_owner()), Ok(true));
     assert!(!router.needs_refresh());
     assert_eq!((router.route(KEY).owner, router.route(KEY).slot_epoch), (&id("three"), 9));
     assert_eq!(router.route(KEY).urls, url("three"));
 
     // A redirect is dropped once the fetched map has reached the redirect's slot epoch.
     let mut router = Router::new(map());
-    let slot_epoch = taken_over().route(KEY).slot_epoch;
+    let slot_epoch = map_with_new_owner().route(KEY).slot_epoch;
     assert!(router.on_redirect(&moved(&map(), "three", slot_epoch, 2)));
-    assert_eq!(router.update(taken_over()), Ok(true));
+    assert_eq!(router.update(map_with_new_owner()), Ok(true));
     assert_eq!(router.route(KEY).owner, &id("two"));
 }
 
 #[test]
 fn an_older_copy_changes_nothing() {
-    let mut router = Router::new(taken_over());
+    let mut router = Router::new(map_with_new_owner());
     let error = router.update(map()).unwrap_err();
     assert_eq!(error, ShardMapError::OlderEpoch { ours: Epoch(3), theirs: Epoch(1) });
     assert_eq!(router.route(KEY).owner, &id("two"));
-    assert_eq!(router.update(taken_over()), Ok(false));
+    assert_eq!(router.update(map_with_new_owner()), Ok(false));
 }
 
 /// If a cluster claims an epoch that nobody has, the client asks for a newer map once, not after
@@ -100,7 +100,7 @@ fn an_epoch_nobody_has_is_forgotten_after_asking() {
     assert_eq!(router.update(map()), Ok(false));
     assert!(!router.needs_refresh());
     router.on_epoch(Epoch(u64::MAX));
-    router.not_modified();
+    router.on_not_modified();
     assert!(!router.needs_refresh());
     router.on_epoch(Epoch(0));
     assert!(!router.needs_refresh());

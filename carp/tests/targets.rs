@@ -9,7 +9,7 @@ fn id(name: &str) -> MemberId {
 }
 
 /// `a` and `b` own 8 slots each, and a started plan gives half of all slots to `c`.
-fn growing() -> ShardMap {
+fn growing_map() -> ShardMap {
     let [a, b, c] = ["a", "b", "c"].map(|name| Member::new(id(name), Vec::new()));
     let mut map = ShardMap::with_members("kv", SlotBits::new(4).unwrap(), 0, vec![a, b]).unwrap();
     map.start_plan(&map.plan(Change::Add(Member { weight: 2, ..c })).unwrap()).unwrap();
@@ -24,7 +24,7 @@ fn progress(map: &ShardMap) -> (Epoch, Vec<usize>, usize, usize) {
 
 #[test]
 fn a_plan_changes_no_owner_and_cancelling_it_keeps_what_has_moved() {
-    let mut map = growing();
+    let mut map = growing_map();
     assert_eq!(progress(&map), (Epoch(2), vec![8, 8, 0], 8, 8));
     let stale = map.plan(Change::Drain(id("a"))).unwrap();
     map.publish(&id("c"), &[(map.moves()[0].slots[0], 2)]);
@@ -38,7 +38,7 @@ fn a_plan_changes_no_owner_and_cancelling_it_keeps_what_has_moved() {
 
 #[test]
 fn only_a_later_slot_epoch_of_a_member_is_published() {
-    let mut map = growing();
+    let mut map = growing_map();
     let slot = map.moves()[0].slots[0];
     assert!(map.publish(&id("c"), &[(slot, 3)]));
     let before = map.clone();
@@ -52,7 +52,7 @@ fn only_a_later_slot_epoch_of_a_member_is_published() {
 
 #[test]
 fn a_slot_that_is_published_after_its_move_was_cancelled_moves_back() {
-    let mut map = growing();
+    let mut map = growing_map();
     let slot = map.moves()[0].slots[0];
     map.cancel_moves();
     map.publish(&id("c"), &[(slot, 2)]);
@@ -62,7 +62,7 @@ fn a_slot_that_is_published_after_its_move_was_cancelled_moves_back() {
 
 #[test]
 fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is_unused() {
-    let (before, mut map) = (growing(), growing());
+    let (before, mut map) = (growing_map(), growing_map());
     assert_eq!(map.forget(&id("x")), Err(PlanError::UnknownMember(id("x"))));
     map.forget(&id("a")).unwrap();
     assert_eq!(before.clone().replace(map.clone()), Ok(true));
@@ -80,7 +80,7 @@ fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is
 /// keys.
 #[test]
 fn a_member_to_which_slots_move_is_neither_removed_nor_left_out() {
-    let map = growing();
+    let map = growing_map();
     let still_owns = PlanError::StillOwns { id: id("c"), slots: 8 };
     assert_eq!(map.plan(Change::Remove(id("c"))), Err(still_owns));
     let without_c = br#"{"carp":2,"name":"kv","epoch":3,"members":[{"id":"a"},{"id":"b"}]}"#;
@@ -89,7 +89,7 @@ fn a_member_to_which_slots_move_is_neither_removed_nor_left_out() {
 
 #[test]
 fn a_text_with_other_owners_sets_only_the_targets() {
-    let (map, mut wanted) = (growing(), growing());
+    let (map, mut wanted) = (growing_map(), growing_map());
     wanted.apply_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
     let updated = map.update_from_json(wanted.to_json().as_bytes()).unwrap();
     assert_eq!(updated.diff(&map), []);
@@ -99,7 +99,7 @@ fn a_text_with_other_owners_sets_only_the_targets() {
 
 #[test]
 fn targets_and_pace_are_part_of_the_json_and_are_checked() {
-    let mut map = growing();
+    let mut map = growing_map();
     for _ in 0..2 {
         map.set_pace(Pace { limit_bytes_per_s: 5, paused: true });
         assert_eq!(map.epoch(), Epoch(3));

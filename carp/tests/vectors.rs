@@ -264,14 +264,14 @@ fn slot_owners() {
     assert_eq!(name(1), "then add cluster-4");
     let mut four = three.clone();
     let plan = four.plan(Change::Add(Member::new(id("cluster-4"), vec![]))).unwrap();
-    assert_eq!(plan.moved(), 4096);
+    assert_eq!(plan.moved_slot_count(), 4096);
     four.apply_plan(&plan).unwrap();
     check_owners(&cases[1], &owner_names(&four));
 
     assert_eq!(name(2), "then drain cluster-4 (weight 0)");
     let mut drained = four.clone();
     let plan = drained.plan(Change::Drain(id("cluster-4"))).unwrap();
-    assert_eq!(Value::from(plan.moved()), cases[2]["moved_slots"]);
+    assert_eq!(Value::from(plan.moved_slot_count()), cases[2]["moved_slots"]);
     drained.apply_plan(&plan).unwrap();
     check_owners(&cases[2], &owner_names(&drained));
     assert_eq!(owner_names(&drained), owner_names(&three));
@@ -279,7 +279,7 @@ fn slot_owners() {
     assert_eq!(name(3), "from 4 equal: weight of cluster-2 set to 3");
     let mut heavier = four.clone();
     let plan = heavier.plan(Change::Weight(id("cluster-2"), 3)).unwrap();
-    assert_eq!(Value::from(plan.moved()), cases[3]["moved_slots"]);
+    assert_eq!(Value::from(plan.moved_slot_count()), cases[3]["moved_slots"]);
     heavier.apply_plan(&plan).unwrap();
     check_owners(&cases[3], &owner_names(&heavier));
 

@@ -260,7 +260,7 @@ impl Config {
         match (&flags.bind_address, flags.http_port) {
             (Some(address), _) => {
                 let (host, port) = split_address(address).ok_or_else(|| {
-                    format!("--bind-address `{address}` is not like 127.0.0.1:7001")
+                    format!("--bind-address `{address}` must be HOST:PORT, like 127.0.0.1:7001")
                 })?;
                 (flags.host, flags.port) = (host.to_owned(), port);
             }

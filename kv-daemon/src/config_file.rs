@@ -72,7 +72,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
                 (true, _) => from_files.push(format!("--{long}={value}").into()),
                 (false, "true") => from_files.push(format!("--{long}").into()),
                 (false, "false" | "") => {}
-                (false, _) => return Err(format!("`{name}` is true or false, not `{value}`")),
+                (false, _) => return Err(format!("`{name}` must be true or false, not `{value}`")),
             }
         }
     }
@@ -103,7 +103,7 @@ fn read_json(text: &str) -> Result<Vec<Setting>, String> {
     let text = |value: &Value| match value {
         Value::String(text) => Ok(text.clone()),
         Value::Number(_) | Value::Bool(_) => Ok(value.to_string()),
-        _ => Err(format!("{value} is not a text, number, true or false")),
+        _ => Err(format!("{value} is not a string, number or boolean")),
     };
     let setting = |(name, value): (String, Value)| {
         let value = match &value {
@@ -185,8 +185,8 @@ mod tests {
         for (file, flag, why) in [
             ("{", "--config-path", "EOF"),
             (r#"{"prot": 1}"#, "--config-path", "no setting `prot`"),
-            (r#"{"port": {}}"#, "--config-path", "{} is not a text"),
-            ("KV_INSECURE=1", "--env-file", "`KV_INSECURE` is true or false, not `1`"),
+            (r#"{"port": {}}"#, "--config-path", "{} is not a string"),
+            ("KV_INSECURE=1", "--env-file", "`KV_INSECURE` must be true or false, not `1`"),
             ("KV_ID", "--env-file", "line 1 has no `=`"),
         ] {
             let error = expanded(file, flag, &[]).unwrap_err();

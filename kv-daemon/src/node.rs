@@ -210,7 +210,7 @@ impl KvNode {
 
     /// Records that this node will form a single-node cluster, because it is new and its flags name
     /// no other node. Called before the node accepts requests.
-    pub fn will_form_alone(&self) {
+    pub fn set_forms_alone(&self) {
         self.forms_alone.store(true, Ordering::Relaxed);
     }
 
@@ -326,14 +326,14 @@ impl KvNode {
 
     /// Serves a request of a client or of another node, and answers by `deadline`, or up to
     /// [`FORWARD_GRACE`] later if it was forwarded.
-    pub async fn ask(
+    pub async fn serve_request(
         &self,
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Answer, Failure> {
         let Some(serving) = self.serving() else {
-            return self.ask_when_started(request, deadline, origin).await;
+            return self.serve_when_started(request, deadline, origin).await;
         };
         if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
             return Err(not_applied(&request, reason));
@@ -365,7 +365,9 @@ impl KvNode {
                     }
                     None => Input::WrongCluster,
                 },
-                Step::Propose(_) if self.has_no_room(serving, call.request()) => Input::NoRoom,
+                Step::Propose(_) if !self.try_reserve_quota(serving, call.request()) => {
+                    Input::NoRoom
+                }
                 Step::Propose(command) => {
                     Input::Proposed(batched(serving.handle.propose(command, Some(deadline))).await)
                 }
@@ -412,9 +414,9 @@ impl KvNode {
         }
     }
 
-    /// Whether the store has reached its quota, and this write needs more memory. If the answer is
-    /// no, this also adds the write to the quota's usage estimate.
-    fn has_no_room(&self, serving: &Serving, request: &Request) -> bool {
+    /// Adds a write to the quota's usage estimate. Returns `false` and adds nothing if the store
+    /// has reached its quota and the write needs more memory.
+    fn try_reserve_quota(&self, serving: &Serving, request: &Request) -> bool {
         let bytes = written_bytes(request);
         let has_no_room = self.quota.may_exceed(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
@@ -424,11 +426,11 @@ impl KvNode {
         if !has_no_room && bytes != 0 {
             self.quota.add(bytes);
         }
-        has_no_room
+        !has_no_room
     }
 
-    /// Like [`ask`](KvNode::ask), while the Raft node has not started yet.
-    fn ask_when_started(
+    /// Like [`serve_request`](KvNode::serve_request), while the Raft node has not started yet.
+    fn serve_when_started(
         &self,
         request: Request,
         deadline: Instant,
@@ -436,7 +438,7 @@ impl KvNode {
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send + '_>> {
         Box::pin(async move {
             match self.wait_for_raft(deadline).await {
-                Ok(_) => self.ask(request, deadline, origin).await,
+                Ok(_) => self.serve_request(request, deadline, origin).await,
                 Err(reason) => Err(not_applied(&request, reason)),
             }
         })
@@ -488,14 +490,14 @@ impl KvNode {
         let give_up = async {
             tokio::select! {
                 () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
-                () = self.leader_replaced(serving, leader) => {}
+                () = self.wait_for_leader_replacement(serving, leader) => {}
             }
         };
         serving.peers.forward(leader, request, deadline, give_up, hops).await
     }
 
     /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
-    async fn leader_replaced(&self, serving: &Serving, leader: NodeId) {
+    async fn wait_for_leader_replacement(&self, serving: &Serving, leader: NodeId) {
         let mut changes = self.leadership.subscribe();
         while serving.handle.status().leader().is_none_or(|current| current == leader) {
             if changes.changed().await.is_err() {
@@ -520,7 +522,7 @@ impl KvNode {
         } else {
             Phase::Serving
         };
-        let contact = serving.contact(status);
+        let contact = serving.refresh_last_contact(status);
         let leader_term = status.core.ready.then_some(status.core.term);
         let (me, leader) = (self.me.node_id, status.leader());
         View { me, leader, leader_term, contact, phase, ownership }
@@ -576,7 +578,7 @@ impl Serving {
     /// Updates `last_contact` from `status` and returns it: the time when this node last heard from
     /// a leader, even if it has no leader now. On the leader, it is the time when it last heard
     /// from a quorum.
-    pub fn contact(&self, status: &NodeStatus) -> Option<Time> {
+    pub fn refresh_last_contact(&self, status: &NodeStatus) -> Option<Time> {
         if let Some(contact) = status.core.contact {
             self.last_contact.fetch_max(contact.0, Ordering::Relaxed);
         }
@@ -664,7 +666,7 @@ async fn sample_commits(node: Arc<KvNode>) {
         tick.tick().await;
         let Some(serving) = node.serving() else { return };
         let status = serving.handle.status();
-        serving.contact(&status);
+        serving.refresh_last_contact(&status);
         let committed = status.core.leader_commit;
         let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.push_back((Instant::now(), committed));

@@ -15,12 +15,12 @@ pub struct Quota {
     pub bytes_max: u64,
     used: AtomicU64,
     /// Whether the warning has been logged since the usage last reached `WARN_PERCENT`.
-    is_reported: AtomicBool,
+    warning_logged: AtomicBool,
 }
 
 impl Quota {
     pub fn new(bytes_max: u64) -> Quota {
-        Quota { bytes_max, used: AtomicU64::new(0), is_reported: AtomicBool::new(false) }
+        Quota { bytes_max, used: AtomicU64::new(0), warning_logged: AtomicBool::new(false) }
     }
 
     /// Whether the store may reach its quota with a write of this size.
@@ -45,7 +45,7 @@ impl Quota {
     fn set_used(&self, used: u64) -> Option<(Level, String)> {
         self.used.store(used, Ordering::Relaxed);
         let warning = self.warning_at(used);
-        match (self.is_reported.swap(warning.is_some(), Ordering::Relaxed), warning) {
+        match (self.warning_logged.swap(warning.is_some(), Ordering::Relaxed), warning) {
             (false, Some(warning)) => Some((Level::Warn, warning)),
             (true, None) => Some((Level::Info, "the store has room again".to_owned())),
             _ => None,
@@ -61,8 +61,8 @@ impl Quota {
         let percent = used.saturating_mul(100) / self.bytes_max;
         (WARN_PERCENT <= percent).then(|| {
             format!(
-                "the store uses {percent} % of its quota (--quota {}). From 100 % on, it refuses writes that need \
-                 more memory: delete keys, or raise the quota on all nodes",
+                "the store uses {percent} % of its quota (--quota {}). At 100 %, it refuses \
+                 writes that need more memory: delete keys, or raise the quota on all nodes",
                 self.bytes_max
             )
         })

@@ -95,7 +95,7 @@ impl StoppedCluster for Stopped {
         &self.directories[self.best]
     }
 
-    fn check_nobody_runs<'a>(
+    fn check_all_members_stopped<'a>(
         &'a self,
         ignored: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>> {
@@ -119,9 +119,10 @@ impl StoppedCluster for Stopped {
             match hellos.find(|it| is_member(it.state) && !was_removed(&it.identity)) {
                 None => Ok(()),
                 Some(hello) => Err(format!(
-                    "nothing was changed, because {} still runs and belongs to cluster {}. If a \
-                     majority of the members can be started again, start them: nothing is lost then. \
-                     Otherwise stop this node too, and name its data directory as well",
+                    "nothing was changed, because {} is still running and belongs to cluster {}. \
+                     If a majority of the members can be started again, start them, and no data \
+                     will be lost. Otherwise stop this node too, and name its data directory as \
+                     well",
                     hello.identity, self.cluster
                 )),
             }

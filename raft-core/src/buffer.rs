@@ -14,19 +14,19 @@ use bytes::Bytes;
 /// assert_eq!(command, "color=blue");
 /// ```
 pub fn from_slice(bytes: &[u8]) -> Bytes {
-    with_inline_count(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes))
+    copy_with_inline_refcount(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes))
 }
 
 /// Like [`from_slice`], but a vector of more than 512 bytes is not copied; only its spare capacity
 /// is released.
 pub fn from_vec(bytes: Vec<u8>) -> Bytes {
-    with_inline_count(&bytes).unwrap_or_else(|| Bytes::from(bytes.into_boxed_slice()))
+    copy_with_inline_refcount(&bytes).unwrap_or_else(|| Bytes::from(bytes.into_boxed_slice()))
 }
 
 /// Copies up to 512 bytes into a buffer that contains its reference count. The buffer's size is
 /// rounded up to a multiple of 16, as allocators do anyway. Returns `None` for more than 512 bytes,
 /// where a separately allocated count adds little overhead.
-fn with_inline_count(bytes: &[u8]) -> Option<Bytes> {
+fn copy_with_inline_refcount(bytes: &[u8]) -> Option<Bytes> {
     macro_rules! smallest_of {
         ($($size:literal)*) => {
             match bytes.len() {

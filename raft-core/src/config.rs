@@ -115,7 +115,7 @@ impl Config {
             return Some("a message may hold at most 32 MiB of entries or of a snapshot");
         }
         if ENTRY_BYTES_LIMIT < self.entry_bytes_max {
-            return Some("an entry may hold at most 1 GiB and 16 MiB");
+            return Some("an entry may hold at most 1 GiB + 16 MiB");
         }
         None
     }

@@ -275,14 +275,14 @@ mod tests {
             inputs.iter().filter_map(room).collect()
         };
 
-        disk.set_free(Some(0));
+        disk.set_free_bytes(Some(0));
         let job = writer.segment_job(Time(0)).expect("there is no next segment");
         writer.adopt(Time(0), job.run());
         assert_eq!(rooms(&mut writer, Time(0), write(1, 9000)), [false], "segment is half full");
         let later = Time(0) + RETRY_AFTER;
         let job = writer.segment_job(later).expect("the segment job is retried");
         assert_eq!(rooms(&mut writer, later, write(2, 10)), []);
-        disk.set_free(None);
+        disk.set_free_bytes(None);
         writer.adopt(later, job.run());
         assert_eq!(rooms(&mut writer, later, write(3, 10)), [true]);
     }

@@ -112,7 +112,7 @@ impl Membership {
     /// Returns a copy that adds the learner `id`, or updates its name, address and goal. If `goal`
     /// is to replace a voter, any earlier replacement for that voter is removed.
     pub(crate) fn with_learner(&self, id: NodeId, member: Member, goal: LearnerGoal) -> Membership {
-        self.edited(|lists| {
+        self.edited_copy(|lists| {
             if let LearnerGoal::Replacement(_) = goal {
                 lists.learners.retain(|_, other| *other != goal);
             }
@@ -123,14 +123,14 @@ impl Membership {
 
     /// Returns a copy with a new name or address for the member `id`.
     pub(crate) fn with_member(&self, id: NodeId, member: Member) -> Membership {
-        self.edited(|lists| {
+        self.edited_copy(|lists| {
             lists.members.insert(id, member);
         })
     }
 
     /// Returns a copy without the learner `id`.
     pub(crate) fn without_learner(&self, id: NodeId) -> Membership {
-        self.edited(|lists| {
+        self.edited_copy(|lists| {
             lists.learners.remove(&id);
         })
     }
@@ -138,7 +138,7 @@ impl Membership {
     /// Returns the joint membership for the change from the current voters to `voters`. All of
     /// `voters` must be members already.
     pub(crate) fn joint_with(&self, voters: BTreeSet<NodeId>) -> Membership {
-        self.edited(|lists| {
+        self.edited_copy(|lists| {
             lists.learners.retain(|id, _| !voters.contains(id));
             lists.outgoing = std::mem::replace(&mut lists.voters, voters);
         })
@@ -146,12 +146,12 @@ impl Membership {
 
     /// Returns a copy without the outgoing voters, which ends a joint membership.
     pub(crate) fn without_outgoing(&self) -> Membership {
-        self.edited(|lists| lists.outgoing.clear())
+        self.edited_copy(|lists| lists.outgoing.clear())
     }
 
     /// Applies `edit` to a copy, then cleans up: drops the members that are in no list any more,
     /// and changes the goal `Replacement` to `Voter` if the voter to replace is gone.
-    fn edited(&self, edit: impl FnOnce(&mut Lists)) -> Membership {
+    fn edited_copy(&self, edit: impl FnOnce(&mut Lists)) -> Membership {
         let mut lists = Lists::clone(&self.lists);
         edit(&mut lists);
         let Lists { members, voters, outgoing, learners } = &mut lists;

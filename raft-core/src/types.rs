@@ -218,7 +218,7 @@ impl fmt::Display for Entry {
 }
 
 /// Prints the plain number. `{:?}` prints the same, because logs use both.
-macro_rules! print_plainly {
+macro_rules! print_as_number {
     ($($name:ident),*) => {$(
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -232,7 +232,7 @@ macro_rules! print_plainly {
         }
     )*};
 }
-print_plainly!(Term, Index, Time);
+print_as_number!(Term, Index, Time);
 
 macro_rules! debug_as_display {
     ($($name:ident),*) => {$(

@@ -31,12 +31,12 @@ pub fn yield_if_due() {
     if DUE.get().is_none_or(|due| due <= before) {
         thread::yield_now();
         let after = Instant::now();
-        DUE.set(Some(after + work_after(after - before)));
+        DUE.set(Some(after + work_time_after_yield(after - before)));
     }
 }
 
 /// How long to work without yielding, after a yield that took this long.
-fn work_after(waited: Duration) -> Duration {
+fn work_time_after_yield(waited: Duration) -> Duration {
     (waited / WAIT_TO_WORK_RATIO).max(YIELD_INTERVAL_MIN)
 }
 
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_had_to_wait_keeps_a_quarter_of_the_time() {
-        assert_eq!(work_after(Duration::from_millis(3)), Duration::from_millis(1));
-        assert_eq!(work_after(Duration::ZERO), YIELD_INTERVAL_MIN);
+        assert_eq!(work_time_after_yield(Duration::from_millis(3)), Duration::from_millis(1));
+        assert_eq!(work_time_after_yield(Duration::ZERO), YIELD_INTERVAL_MIN);
     }
 }

@@ -35,7 +35,8 @@ impl StateMachine for Bank {
     }
     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
         if let Restore::Piece(piece) = step {
-            self.0 = piece.as_ref().try_into().map_err(|_| Malformed::new("eight accounts"))?;
+            self.0 =
+                piece.as_ref().try_into().map_err(|_| Malformed::new("expected 8 accounts"))?;
         }
         Ok(())
     }
@@ -47,7 +48,7 @@ impl SimpleApp for Bank {
     }
     fn validate(&self) -> Result<(), String> {
         let sum: u32 = self.0.iter().map(|it| u32::from(*it)).sum();
-        if sum == 800 { Ok(()) } else { Err(format!("{sum} of 800 in {self:?}")) }
+        if sum == 800 { Ok(()) } else { Err(format!("the total is {sum}, not 800: {self:?}")) }
     }
 }
 

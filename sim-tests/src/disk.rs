@@ -35,7 +35,7 @@ pub struct MachineDisk {
 struct DiskExtras {
     latency: DiskLatency,
     /// Every call takes this much longer.
-    slow: Duration,
+    extra_delay: Duration,
     /// The random stream for the durations of calls.
     durations: Rng,
     /// The random stream for the salts of encrypted files; `None` if the disk is not encrypted.
@@ -75,7 +75,7 @@ impl MachineDisk {
     pub fn new(seed: u64, is_encrypted: bool) -> MachineDisk {
         let extras = DiskExtras {
             latency: DiskLatency::default(),
-            slow: Duration::ZERO,
+            extra_delay: Duration::ZERO,
             durations: Rng::stream(seed, "a disk's time", 0),
             salts: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced: None,
@@ -133,7 +133,7 @@ impl MachineDisk {
 
     /// Sets whether the disk is full. On a full disk, creating, renaming and growing files fails.
     pub fn set_full(&self, full: bool) {
-        self.disk.set_free(full.then_some(0));
+        self.disk.set_free_bytes(full.then_some(0));
     }
 
     /// Sets how long calls take while no fault makes them slower.
@@ -142,23 +142,23 @@ impl MachineDisk {
     }
 
     /// Makes every call take this much longer. Zero restores the normal time.
-    pub fn set_slow(&self, by: Duration) {
-        self.extras().slow = by;
+    pub fn set_extra_delay(&self, by: Duration) {
+        self.extras().extra_delay = by;
     }
 
     /// Returns a random duration for the next storage call. The caller has to let that time pass
     /// before it carries out the call.
-    pub fn draw_call_time(&self) -> Duration {
+    pub fn random_call_duration(&self) -> Duration {
         let mut extras = self.extras();
         let DiskLatency { sync_min, sync_max } = extras.latency;
-        extras.slow + extras.durations.log_uniform_duration(sync_min, sync_max)
+        extras.extra_delay + extras.durations.log_uniform_duration(sync_min, sync_max)
     }
 
     /// Ends all faults: none is armed, the disk has room, and calls take their normal time.
     /// Damaged data stays damaged.
     pub fn heal(&self) {
         self.disk.heal();
-        self.set_slow(Duration::ZERO);
+        self.set_extra_delay(Duration::ZERO);
     }
 
     /// Removes everything, durably, and ends the processes on the disk. Armed faults stay armed.
@@ -186,13 +186,13 @@ impl MachineDisk {
     ///
     /// If there is no such file, or there already is a [`MachineDisk::wrong_file`].
     pub fn replace_file(&self, path: &str, wrong_bytes: Vec<u8>, wrong: WrongFile) {
-        let original_bytes = self.disk.contents(path).expect("a file to replace");
+        let original_bytes = self.disk.contents(path).expect("the file exists");
         match self.new_salt() {
             Some(salt) => self.disk.put(path, &encrypt_file(SECRET, salt, &wrong_bytes)),
             None => self.disk.put(path, &wrong_bytes),
         }
         let replaced = ReplacedFile { path: path.to_owned(), original_bytes, wrong, wrong_bytes };
-        assert!(self.extras().replaced.replace(replaced).is_none(), "one file at a time");
+        assert!(self.extras().replaced.replace(replaced).is_none(), "a file is already replaced");
     }
 
     /// The wrong file on the disk, if there is one.

@@ -155,7 +155,7 @@ fn run_one(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> 
 }
 
 /// The time limit for shrinking a plan.
-const SHRINK_MAX: Duration = Duration::from_secs(55);
+const SHRINK_TIME_MAX: Duration = Duration::from_secs(55);
 
 /// Shrinks a plan and writes the smaller one to a file. Returns whether the plan broke no rule.
 fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Error>> {
@@ -166,7 +166,7 @@ fn shrink_plan(args: &Args, name: &str, plan: &Plan) -> Result<bool, Box<dyn Err
         let summary = run::run::<Kv>(plan.clone());
         (summary.failure, Duration::from_nanos(summary.ended.0))
     };
-    let shrunk = shrink(plan, run, || SHRINK_MAX < began.elapsed());
+    let shrunk = shrink(plan, run, || SHRINK_TIME_MAX < began.elapsed());
     let mut out = io::stdout().lock();
     let Some(Shrunk { plan: small, violation, runs }) = shrunk else {
         writeln!(out, "{name}: ok, nothing to shrink")?;
@@ -215,12 +215,12 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         bar.inc(1);
                         continue;
                     }
-                    let before = thread_cpu();
+                    let before = thread_cpu_time();
                     let run = if args.trace { run::run_with_notes::<Kv> } else { run::run::<Kv> };
                     let summary = run(plan.clone());
-                    let cpu = thread_cpu() - before;
+                    let cpu = thread_cpu_time() - before;
                     let is_deterministic = !args.twice || run::run::<Kv>(plan.clone()) == summary;
-                    let mut report = report.lock().expect("no thread panics while it adds a run");
+                    let mut report = report.lock().expect("the report's lock is not poisoned");
                     report.add(&plan, summary, cpu);
                     if !is_deterministic {
                         report.add_nondeterministic(&plan);
@@ -235,7 +235,7 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
         }
     });
     bar.finish_and_clear();
-    let report = report.into_inner().expect("no thread panics while it adds a run");
+    let report = report.into_inner().expect("the report's lock is not poisoned");
     Ok(print_report(args, first, &report, began.elapsed())?)
 }
 
@@ -248,8 +248,8 @@ fn print_report(args: &Args, first: u64, report: &Report, took: Duration) -> io:
     if args.marks {
         report.print_marks(&mut out)?;
     }
-    let shortcomings = report.shortcomings();
-    for what in &shortcomings {
+    let coverage_gaps = report.coverage_gaps();
+    for what in &coverage_gaps {
         writeln!(out, "{what}")?;
     }
     for seed in &report.nondeterministic {
@@ -263,13 +263,13 @@ fn print_report(args: &Args, first: u64, report: &Report, took: Duration) -> io:
         writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{what}")?;
         writeln!(out, "plan {}\nreplay: cargo sim {seed} --trace", file.display())?;
     }
-    let is_sufficient = args.at_least.is_none() || shortcomings.is_empty();
+    let is_sufficient = args.at_least.is_none() || coverage_gaps.is_empty();
     Ok(report.failed_seeds() == 0 && is_sufficient)
 }
 
 /// The processor time of this thread. Unlike wall time, it hardly depends on the load of the
 /// machine.
-fn thread_cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     let spent = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(spent.tv_sec as u64, spent.tv_nsec as u32)
 }

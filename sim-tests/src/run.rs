@@ -63,6 +63,6 @@ fn world<A: Checked>(plan: Plan) -> World<A> {
 /// Like `world`, but the nodes also describe their decisions as text.
 fn traced_world<A: Checked>(plan: Plan) -> World<A> {
     let mut world = world(plan);
-    world.trace();
+    world.enable_tracing();
     world
 }

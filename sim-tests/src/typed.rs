@@ -135,7 +135,7 @@ impl fmt::Display for SimulationError {
                 violation.what
             ),
             SimulationError::NoSuchSize(nodes) => {
-                write!(f, "no plan has {nodes} voters: use 3 or 5")
+                write!(f, "cannot simulate a cluster of {nodes} voters; use 3 or 5")
             }
         }
     }

@@ -123,7 +123,7 @@ impl Node {
             "{} entries were acknowledged, but only {last} are left",
             self.acknowledged
         );
-        assert!(last <= self.entries.len(), "entries that nobody wrote");
+        assert!(last <= self.entries.len(), "recovered entries that were never written");
         for entry in entries {
             assert_eq!(*entry, self.entries[entry.index().0 as usize - 1]);
         }
@@ -197,7 +197,7 @@ impl Node {
             Unsynced::Length { path } | Unsynced::Sector { path, .. } => path.ends_with(".tmp"),
         };
         assert!(at_risk.iter().all(may_be_lost), "{at_risk:?}");
-        if self.rng.chance(100_000) {
+        if self.rng.chance_ppm(100_000) {
             let image = self.disk.handle_of(&self.disk.durable_image())?;
             let meta = self.running.as_ref().expect("a process runs").0.meta().clone();
             let (_, recovered) = Storage::open(image, &meta, self.options())?;
@@ -264,7 +264,7 @@ fn acknowledged_data_survives_everything_except_damage() {
         let mut damaged = false;
         for _ in 0..60 {
             let mut rng = node.rng.clone();
-            if rng.chance(150_000) {
+            if rng.chance_ppm(150_000) {
                 arm_random_fault(&node.disk, &mut rng);
             }
             node.rng = rng;
@@ -282,7 +282,7 @@ fn acknowledged_data_survives_everything_except_damage() {
                 Err(StorageError::NoSpace { .. }) if node.running.is_none() => {
                     node.disk.set_full(false);
                 }
-                Ok(()) if !node.rng.chance(100_000) => continue,
+                Ok(()) if !node.rng.chance_ppm(100_000) => continue,
                 _ => {}
             }
             let crash = *node.rng.pick(&[Crash::Process, allowed, allowed]);
@@ -313,7 +313,7 @@ fn damage_is_reported_or_does_no_harm() {
         // The running process notices the damage only if it tries to remove a file that is gone.
         // In 70% of the runs, nothing more is written, so that a damaged last batch remains the
         // last one. Recovery must not mistake it for a batch that was never written.
-        let after = if node.rng.chance(700_000) { 0 } else { node.rng.below(20) };
+        let after = if node.rng.chance_ppm(700_000) { 0 } else { node.rng.below(20) };
         for _ in 0..after {
             if let Err(error) = node.random_operation() {
                 assert!(
@@ -381,7 +381,7 @@ fn wrong_files_are_refused_and_not_changed() {
                 Ok(()) => {
                     assert!(
                         !wrong.must_be_refused(),
-                        "seed {seed}: starts on {path} of {origin:?}"
+                        "seed {seed}: the node accepted {path} of {origin:?}"
                     );
                     ignored += 1;
                     node.crash(Crash::Process);
@@ -493,13 +493,13 @@ fn disk_calls_take_longer_on_a_slow_disk() {
     let disk = MachineDisk::new(1, false);
     let (sync_min, sync_max) = (Duration::from_micros(100), Duration::from_millis(100));
     disk.set_latency(DiskLatency { sync_min, sync_max });
-    let times: Vec<Duration> = (0..1000).map(|_| disk.draw_call_time()).collect();
+    let times: Vec<Duration> = (0..1000).map(|_| disk.random_call_duration()).collect();
     assert!(times.iter().all(|time| (sync_min..=sync_max).contains(time)));
     // Each order of magnitude is equally likely, so a third of the calls takes less than 1 ms.
     let short = times.iter().filter(|time| **time < Duration::from_millis(1)).count();
     assert!((250..420).contains(&short), "{short}");
-    disk.set_slow(Duration::from_secs(1));
-    assert!(Duration::from_secs(1) <= disk.draw_call_time());
+    disk.set_extra_delay(Duration::from_secs(1));
+    assert!(Duration::from_secs(1) <= disk.random_call_duration());
     disk.heal();
-    assert!(disk.draw_call_time() <= sync_max);
+    assert!(disk.random_call_duration() <= sync_max);
 }

@@ -66,7 +66,7 @@ fn the_corpora_show_no_bug() {
             fs::write(&path, expected).unwrap();
         }
         let found = fs::read(&path).unwrap_or_default();
-        assert!(found == *expected, "{target}/{name} is not current; UPDATE=1 writes it again");
+        assert!(found == *expected, "{target}/{name} is out of date; UPDATE=1 regenerates it");
     }
     for (name, target) in targets::TARGETS {
         let mut inputs = 0;
@@ -74,9 +74,9 @@ fn the_corpora_show_no_bug() {
             let path = file.unwrap().path();
             let input = fs::read(&path).unwrap();
             let is_valid = catch_unwind(|| targets::run(target, &input))
-                .unwrap_or_else(|_| panic!("{} shows a bug", path.display()));
+                .unwrap_or_else(|_| panic!("{} makes the target panic", path.display()));
             let is_seed = seeds.iter().any(|seed| path.ends_with(Path::new(seed.0).join(seed.1)));
-            assert!(is_valid || !is_seed, "{} is refused", path.display());
+            assert!(is_valid || !is_seed, "the seed {} is rejected", path.display());
             inputs += 1;
         }
         assert!(0 < inputs, "{name} has no inputs");

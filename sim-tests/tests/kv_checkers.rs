@@ -312,7 +312,7 @@ fn a_search_that_reaches_its_limit_does_not_pass() {
     let history = linearizable_history(&mut Rng::new(4), shape);
     assert_eq!(black_box::check(&history, &[], black_box::STEPS_MAX).err(), None);
     let inconsistency = black_box::check(&history, &[], 3).expect_err("three steps are too few");
-    assert!(inconsistency.what.contains("too hard to tell in 3 steps"), "{inconsistency}");
+    assert!(inconsistency.what.contains("the search gave up after 3 steps"), "{inconsistency}");
 }
 
 // --- One wrong answer in a correct history ---
@@ -366,7 +366,7 @@ fn most_wrong_answers_in_long_histories_are_caught() {
         let history = history.with_ending(id, ending);
         changes += 1;
         if let Err(inconsistency) = black_box::check(&history, &[], black_box::STEPS_MAX) {
-            caught += usize::from(!inconsistency.what.contains("too hard to tell"));
+            caught += usize::from(!inconsistency.what.contains("the search gave up"));
         }
     }
     assert!(changes * 3 / 4 < caught, "only {caught} of {changes} were caught");
@@ -432,7 +432,7 @@ impl HistoryWriter {
     /// Records that the command of `request` was applied at log index `at`.
     fn log(&mut self, at: u64, request: &Request) {
         let command = Command::encode_request(request).unwrap();
-        self.history.applied(Time(1), Index(at).into(), Term(1), &command);
+        self.history.record_applied(Time(1), Index(at).into(), Term(1), &command);
     }
 
     /// Adds a put that takes effect at log index `at` and is answered with revision `at + 1`.
@@ -667,14 +667,14 @@ fn an_entry_belongs_to_one_operation_with_the_same_command() {
     let id = writer.begin(put("a"));
     writer.log(1, &put("b"));
     writer.answer(id, Answer::Put { revision: 2, created: true, version: 1 }, 1);
-    writer.assert_only_a_fails("entry 1 was answered to this operation, but holds");
+    writer.assert_only_a_fails("entry 1 is in this operation's answer, but holds");
 
     let mut writer = HistoryWriter::default();
-    writer.history.applied(Time(1), Index(1).into(), Term(1), &Bytes::from_static(b"?"));
+    writer.history.record_applied(Time(1), Index(1).into(), Term(1), &Bytes::from_static(b"?"));
     writer.assert_only_a_fails("entry 1 is not a valid command");
 
     let mut writer = HistoryWriter::default();
-    writer.history.applied(Time(1), Index(1).into(), Term(1), &Command::default().encode());
+    writer.history.record_applied(Time(1), Index(1).into(), Term(1), &Command::default().encode());
     writer.assert_only_a_fails("entry 1 belongs to no operation");
 }
 
@@ -750,7 +750,7 @@ fn an_answer_to_another_kind_of_request_is_caught() {
         assert!(white_box::check(&writer.history).is_err());
         let inconsistency =
             black_box::check(&writer.history, &[], black_box::STEPS_MAX).unwrap_err();
-        assert_eq!(inconsistency.what, "an answer to another request");
+        assert_eq!(inconsistency.what, "the answer is for another kind of request");
     }
 }
 
@@ -795,7 +795,7 @@ fn a_lease_that_ends_too_early_is_caught() {
         let lease = |action| Request::Lease { action, key: None, retry_key: None };
         let mut writer = HistoryWriter::default();
         let log = |history: &mut History, at: u64, time, command: LeaseCommand| {
-            history.applied(time, Index(at).into(), Term(1), &command.encode());
+            history.record_applied(time, Index(at).into(), Term(1), &command.encode());
         };
         let grant = writer.begin(lease(LeaseAction::Grant { id: 7, ttl_ms: 1000 }));
         log(

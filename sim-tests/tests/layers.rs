@@ -187,7 +187,7 @@ fn only_events_use_the_simulated_world() {
         let is_allowed = file.ends_with("world/mod.rs") || file.starts_with(world.join("events"));
         assert!(
             is_allowed || !has_word(&names_in_file(&file), "World"),
-            "{}: names World",
+            "{}: must not use World",
             file.display()
         );
     }
@@ -248,7 +248,7 @@ fn forbidden_names_do_not_appear() {
         for file in files {
             let code = names_in_file(&file);
             for word in banned {
-                assert!(!has_word(&code, word), "{}: must not name {word}", file.display());
+                assert!(!has_word(&code, word), "{}: must not use {word}", file.display());
             }
         }
     }

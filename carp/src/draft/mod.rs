@@ -55,7 +55,7 @@ pub fn combine(key_hash: u32, member_hash: u32) -> u32 {
 /// factors are equal, each multiplier is 1. The product of the multipliers is always 1. Panics if a
 /// load factor is 0.
 pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
-    assert!(load_factors.iter().all(|load| 1 <= *load), "load factors begin at 1");
+    assert!(load_factors.iter().all(|load| 1 <= *load), "a load factor must be at least 1");
     let total: f64 = load_factors.iter().map(|load| f64::from(*load)).sum();
     let mut ascending: Vec<usize> = (0..load_factors.len()).collect();
     ascending.sort_by_key(|at| load_factors[*at]);

@@ -115,7 +115,10 @@ impl fmt::Display for TableError {
             TableError::Expected { line, what } => write!(f, "line {line}: expected {what}"),
             TableError::TooManyMembers => write!(f, "more than {MEMBERS_MAX} members"),
             TableError::Unwritable(field) => {
-                write!(f, "the {field} is empty or zero, or contains white space that would end it")
+                write!(
+                    f,
+                    "the {field} is empty or zero, or contains white space that is not allowed"
+                )
             }
         }
     }

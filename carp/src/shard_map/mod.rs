@@ -57,7 +57,7 @@ impl TryFrom<String> for MemberId {
     type Error = &'static str;
 
     fn try_from(name: String) -> Result<MemberId, &'static str> {
-        MemberId::new(name).ok_or("a name has 1 to 128 of the characters a-z A-Z 0-9 . - _ :")
+        MemberId::new(name).ok_or("a name needs 1 to 128 of the characters a-z A-Z 0-9 . - _ :")
     }
 }
 

@@ -104,9 +104,9 @@ impl ShardMap {
     }
 
     /// Records that a member serves these slots, each with its slot epoch
-    /// ([`Ownership::gained`](crate::Ownership::gained)). Slots for which the map already has this
-    /// slot epoch or a later one are ignored. Returns whether the map has changed; if so, its epoch
-    /// was incremented.
+    /// ([`Ownership::gained_slots`](crate::Ownership::gained_slots)). Slots for which the map
+    /// already has this slot epoch or a later one are ignored. Returns whether the map has changed;
+    /// if so, its epoch was incremented.
     pub fn publish(&mut self, owner: &MemberId, gained: &[(Slot, u32)]) -> bool {
         let Some(owner) = self.index_of(owner) else { return false };
         let mut has_changed = false;

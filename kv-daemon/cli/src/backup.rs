@@ -22,7 +22,8 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if let Some(BackupCommand::Verify { file }) = args.command {
         return print(session, &file, &verify_file(&file)?);
     }
-    let file = args.file.ok_or_else(|| CliError::usage("name a file, or - for standard output"))?;
+    let file =
+        args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;
     if args.every.is_some_and(|every| every < INTERVAL_MIN) {
         return Err(CliError::usage(format!("--every must be at least {INTERVAL_MIN:?}")));
     }
@@ -33,7 +34,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         return Err(CliError::usage("--every needs a directory"));
     }
     if args.every.is_none() && existing.as_ref().is_some_and(|it| it.is_dir()) {
-        return Err(CliError::usage("that is a directory: name a file, or add --every"));
+        return Err(CliError::usage("the path is a directory: specify a file, or add --every"));
     }
     let clusters = clusters(session).await;
     // Write directly to a device or a pipe, instead of renaming a temporary file over it.
@@ -41,7 +42,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if 1 < clusters.len() && (is_device_or_pipe || file.as_os_str() == "-") {
         let count = clusters.len();
         return Err(CliError::usage(format!(
-            "there are {count} clusters, and each gets a backup of its own: name a file"
+            "there are {count} clusters, and each needs its own backup: specify a regular file"
         )));
     }
     if file.as_os_str() == "-" {
@@ -79,7 +80,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
             let name = cluster.name.as_ref().filter(|_| 1 < clusters.len());
             let dir = name.map_or_else(|| file.clone(), |name| file.join(name));
             // Keep going after an error: the next backup may succeed.
-            if let Err(error) = write_periodic(session, cluster, &dir, args.keep.into()).await {
+            if let Err(error) = write_and_prune(session, cluster, &dir, args.keep.into()).await {
                 error.print();
             }
         }
@@ -88,7 +89,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
 }
 
 /// Adds a backup to a directory, and removes the oldest ones.
-async fn write_periodic(
+async fn write_and_prune(
     session: &Session,
     cluster: &Cluster,
     dir: &Path,
@@ -111,7 +112,7 @@ async fn write(
     cluster: &Cluster,
     path: &Path,
 ) -> Result<VerifiedBackup, CliError> {
-    let mut name = path.file_name().ok_or_else(|| CliError::usage("name a file"))?.to_owned();
+    let mut name = path.file_name().ok_or_else(|| CliError::usage("specify a file"))?.to_owned();
     name.push(format!(".{}.part", std::process::id()));
     let unfinished = path.with_file_name(name);
     let mut settings = session.client.settings().clone();
@@ -166,7 +167,7 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether the file is named `TIME-REVISION.backup`, like those that [`write_periodic`] creates.
+/// Whether the file is named `TIME-REVISION.backup`, like those that [`write_and_prune`] creates.
 /// `remove_old` leaves all other files alone.
 fn is_periodic_backup(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());

@@ -50,7 +50,7 @@ async fn consistency(session: &Session) -> Result<(), CliError> {
             let (shown, digest) = match answer {
                 Ok(digest) => (digest.clone(), field(&digest["digest"])),
                 Err(why) => {
-                    problems.push(format!("there is no digest of {member}: {why}"));
+                    problems.push(format!("cannot get the digest of {member}: {why}"));
                     (Value::Null, why)
                 }
             };
@@ -145,7 +145,7 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
         let status = match leader_status(session, &cluster.servers).await {
             Ok(status) => status,
             Err(why) => {
-                findings.push(format!("{name}: cannot ask any node: {why}"));
+                findings.push(format!("{name}: cannot get the status from any node: {why}"));
                 continue;
             }
         };
@@ -157,8 +157,8 @@ pub async fn doctor(session: &Session) -> Result<(), CliError> {
             configs.iter().flatten().filter_map(|config| config["quota"].as_u64()).collect();
         if 1 < quotas.len() {
             findings.push(format!(
-                "{name}: the nodes have different quotas ({quotas:?}), so the leader decides which \
-                 writes are refused: give all nodes the same --quota"
+                "{name}: the nodes have different quotas ({quotas:?}), so the limit depends on \
+                 which node leads: give all nodes the same --quota"
             ));
         }
         let nodes = join_all(members.iter().map(|(_, server)| examine_node(session, server))).await;
@@ -207,7 +207,7 @@ fn examine_cluster(name: &str, status: &Value) -> Vec<String> {
             ));
         }
         (_, Some(0)) => findings.push(format!(
-            "{name} does not survive another failure: bring back the nodes that are down"
+            "{name} would not survive another failure: bring back the nodes that are down"
         )),
         _ => {}
     }
@@ -256,15 +256,15 @@ async fn examine_node(session: &Session, server: &ServerUrl) -> Vec<String> {
         Duration::from_secs_f64(metric("kv_wal_fsync_duration_seconds_sum") / syncs.max(1.0));
     if Duration::from_millis(10) < mean {
         findings.push(format!(
-            "its disk needs {mean:.1?} for a sync, and every write waits for that: use an SSD"
+            "a disk sync takes {mean:.1?} on average, and every write waits for one: use an SSD"
         ));
     }
     let hours = (metric("process_uptime_seconds") / 3600.0).max(1.0);
     let changes = metric("kv_raft_leader_changes_total");
     if 10.0 < changes / hours {
         findings.push(format!(
-            "it has seen {changes} leaders in {hours:.0} h: look for a slow network or disk, or raise \
-             --election-timeout"
+            "it has seen {changes} leader changes in {hours:.0} h: look for a slow network or \
+             disk, or raise --election-timeout"
         ));
     }
     findings

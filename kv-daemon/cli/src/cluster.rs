@@ -209,7 +209,7 @@ pub async fn ask_in_turn<T>(
     servers: &[ServerUrl],
     ask: impl AsyncFn(&ServerUrl) -> Result<T, String>,
 ) -> Result<T, String> {
-    let mut result = Err("no URL of its nodes is known".to_owned());
+    let mut result = Err("no node URL is known for the cluster".to_owned());
     for server in servers {
         result = ask(server).await;
         if result.is_ok() {

@@ -56,7 +56,7 @@ impl CliError {
 
     /// No server answers.
     pub fn no_server(message: impl Display) -> CliError {
-        CliError::new(NO_SERVER, format!("{message} (name another node with -s or -p)"))
+        CliError::new(NO_SERVER, format!("{message} (choose another node with -s or -p)"))
     }
 
     pub fn usage(message: impl Into<String>) -> CliError {

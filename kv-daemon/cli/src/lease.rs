@@ -48,7 +48,8 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
         }
         LeaseCommand::Revoke { id, key } => {
             let deleted = client.revoke_lease(key.as_bytes(), id).await?;
-            session.note(format!("ended, deleted {}", counted(deleted.deleted, "key")));
+            session
+                .note(format!("revoked the lease and deleted {}", counted(deleted.deleted, "key")));
         }
         LeaseCommand::List { key } => {
             for id in client.leases(key.as_bytes()).await? {

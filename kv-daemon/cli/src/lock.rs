@@ -39,7 +39,7 @@ struct QueueEntry {
 
 /// Whether this is the key of a lock. Such a key must not be copied to another cluster, where no
 /// lease would delete it.
-pub fn is_lock(key: &[u8]) -> bool {
+pub fn is_lock_key(key: &[u8]) -> bool {
     let id = key.strip_prefix(b"locks/").and_then(|rest| rest.rsplit(|byte| *byte == b'/').next());
     id.is_some_and(|id| id.len() == 16 && id.iter().all(u8::is_ascii_hexdigit))
 }
@@ -75,7 +75,7 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         released = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
     }
     if let Err(error) = released {
-        session.note(format!("the lock ends within {:?}: {error}", args.ttl));
+        session.note(format!("cannot release the lock; it expires within {:?}: {error}", args.ttl));
     }
     result
 }

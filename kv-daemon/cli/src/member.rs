@@ -32,7 +32,7 @@ pub async fn run(session: &Session, command: MemberCommand) -> Result<(), CliErr
                 }
                 false => Err(CliError::new(
                     UNHEALTHY,
-                    format!("{name} is being removed, but that takes longer; see kv member list"),
+                    format!("{name} is still being removed; see kv member list"),
                 )),
             }
         }
@@ -45,7 +45,7 @@ pub async fn leader(session: &Session, command: Option<LeaderCommand>) -> Result
     let leader = session.client.transfer_leadership(to.as_deref()).await;
     let leader = leader.map_err(|error| match error {
         Error::OutcomeUnknown(why) => {
-            let why = format!("{why}; kv cluster-status shows who leads now");
+            let why = format!("{why}; run kv cluster-status to see the current leader");
             CliError::new(UNKNOWN, why)
         }
         other => other.into(),
@@ -59,7 +59,8 @@ pub async fn leader(session: &Session, command: Option<LeaderCommand>) -> Result
 pub async fn snapshot(session: &Session) -> Result<(), CliError> {
     let taken = session.client.take_snapshot().await.map_err(|error| match error {
         Error::OutcomeUnknown(why) => {
-            let advice = "the node may still be writing the snapshot; --timeout allows more time";
+            let advice =
+                "the node may still be writing the snapshot; raise --timeout to wait longer";
             CliError::new(UNKNOWN, format!("{why}; {advice}"))
         }
         other => other.into(),

@@ -30,7 +30,7 @@ pub trait StoppedCluster {
 
     /// Probes the addresses of all members except the `ignored` ones, and fails if any member may
     /// still be running.
-    fn check_nobody_runs<'a>(
+    fn check_all_members_stopped<'a>(
         &'a self,
         ignored: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
@@ -81,7 +81,7 @@ pub async fn run(
     print_directories(session, &*cluster)?;
     let best = cluster.best();
     session.note(explain_choice(cluster.directories(), best));
-    cluster.check_nobody_runs(&args.ignore).await.map_err(CliError::other)?;
+    cluster.check_all_members_stopped(&args.ignore).await.map_err(CliError::other)?;
 
     let to = match args.to {
         Some(to) => to,
@@ -92,17 +92,17 @@ pub async fn run(
         session.note(format!(
             "\nNothing was changed. With --yes, this command copies all {} keys of {from} to the new \
              directory {to_shown}, as the first node of a new cluster.\n\
-             - Writes that only the lost nodes had are lost, also acknowledged ones.\n\
-             - A write that was answered with `not_applied` may come back.\n\
+             - Writes that only the lost nodes had are lost, even acknowledged ones.\n\
+             - A write that was answered with `not_applied` may still take effect.\n\
              - No member of the old cluster answers now. If one of them is only cut off, do not \
-             continue: its clients would use another cluster than yours.",
+             continue: its clients would keep using the old cluster.",
             best.keys
         ));
         return Ok(());
     }
     let commands = cluster.create_cluster(&to).map_err(CliError::other)?;
     session.note(format!(
-        "\n{to_shown} is ready. Start it with the flags that this node always had, except --peers:\n    {}",
+        "\n{to_shown} is ready. Start it with this node's usual flags, except --peers:\n    {}",
         commands.first
     ));
     if !commands.others.is_empty() {

@@ -39,7 +39,7 @@ pub fn run(execute: impl Fn(Vec<String>) -> Result<(), CliError>) -> Result<(), 
         }
         let result = match shlex::split(line) {
             Some(words) => execute(words),
-            None => Err(CliError::usage("a quote is not closed")),
+            None => Err(CliError::usage("missing closing quote")),
         };
         if let Err(error) = result {
             error.print();

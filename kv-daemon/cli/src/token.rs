@@ -23,7 +23,7 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
     let TokenCommand::New { name, role, prefixes, file } = command;
     let mut random = [0; TOKEN_BYTES];
     let filled = provider().secure_random.fill(&mut random);
-    filled.map_err(|_| CliError::other("this machine has no random numbers"))?;
+    filled.map_err(|_| CliError::other("cannot generate secure random numbers"))?;
     let token = URL_SAFE_NO_PAD.encode(random);
     let mut digest = String::new();
     for byte in Sha256::digest(&token) {

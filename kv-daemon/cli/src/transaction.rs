@@ -77,7 +77,7 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
             }
         };
         let sum = old.checked_add(args.by).ok_or_else(|| {
-            CliError::other(format!("{old} + {} needs more than 64 bits", args.by))
+            CliError::other(format!("{old} + {} overflows a 64-bit integer", args.by))
         })?;
         match session.client.put(key, sum.to_string(), precondition).await {
             Ok(put) => {

@@ -19,7 +19,7 @@ use crate::args::{ExportArgs, ImportArgs, MirrorArgs};
 use crate::cluster::{ask_in_turn, get_json};
 use crate::data::fields;
 use crate::exit::CliError;
-use crate::lock::is_lock;
+use crate::lock::is_lock_key;
 use crate::output::{self, counted};
 use crate::session::Session;
 
@@ -52,7 +52,7 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
     while more && !out.get_ref().is_closed {
         let page = listing.next(BATCH_KEYS_MAX as u32).await?;
         more = page.more;
-        for item in page.items.into_iter().filter(|item| !is_lock(&item.key)) {
+        for item in page.items.into_iter().filter(|item| !is_lock_key(&item.key)) {
             count += 1;
             writeln!(out, "{}", Value::Object(fields(&item.key, &item.record, true)))?;
         }
@@ -67,7 +67,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     match args.replace.as_deref() {
         Some("") => return Err(CliError::usage("--replace needs a prefix")),
         Some(_) if args.file == "-" => {
-            let why = "--replace needs a file: an export that breaks off in a pipe would delete the other keys";
+            let why = "--replace needs a file: if piped input were cut short, the missing keys \
+                would be deleted";
             return Err(CliError::usage(why));
         }
         _ => {}
@@ -109,20 +110,23 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         batch.insert(key, Some(value));
         if batch.len() == BATCH_KEYS_MAX || BATCH_BYTES_MAX <= bytes {
             let length = batch.len();
-            writer.write(std::mem::take(&mut batch)).await.map_err(|it| with_count(count, it))?;
+            writer
+                .write(std::mem::take(&mut batch))
+                .await
+                .map_err(|it| with_keys_written(count, it))?;
             count += length;
             bytes = 0;
             session.show_progress(&format!("{count} keys"));
         }
     }
     let length = batch.len();
-    writer.write(batch).await.map_err(|it| with_count(count, it))?;
+    writer.write(batch).await.map_err(|it| with_keys_written(count, it))?;
     count += length;
     session.show_progress("");
     session.note(format!("wrote {}", counted(count, "key")));
     if let Some(to_delete) = to_delete {
         if !has_key_with_prefix {
-            let why = "no other keys are deleted, because the file has no key with that prefix";
+            let why = "nothing was deleted, because the file has no key with the --replace prefix";
             return Err(CliError::other(why));
         }
         writer.delete(&to_delete).await?;
@@ -132,8 +136,11 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
 }
 
 /// Adds to an error message how many keys were written before the error.
-fn with_count(count: usize, error: CliError) -> CliError {
-    CliError { message: format!("{}; {count} keys were written before", error.message), ..error }
+fn with_keys_written(count: usize, error: CliError) -> CliError {
+    CliError {
+        message: format!("{}; {count} keys were written before the error", error.message),
+        ..error
+    }
 }
 
 /// `kv mirror`: copies all keys, then every change as it happens.
@@ -144,7 +151,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     let writer = Writer { is_mirror: true, ..Writer::new(settings).await? };
     let prefix = Bytes::from(args.prefix.into_bytes());
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
-        return Err(CliError::usage("the other servers belong to the same cluster"));
+        return Err(CliError::usage("the source and the target are the same cluster"));
     }
     // Keys that the next full copy deletes from the target if the source does not have them. With
     // `--delete`, the set starts as all of the target's keys with the prefix. After the first full
@@ -163,7 +170,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
             let revision = page.revision.ok_or_else(|| CliError::usage(SEVERAL_CLUSTERS_ERROR))?;
             from = from.or(Some(EventId { revision: revision + 1, number: 0 }));
             more = page.more;
-            let items = page.items.into_iter().filter(|item| !is_lock(&item.key));
+            let items = page.items.into_iter().filter(|item| !is_lock_key(&item.key));
             let batch: Batch = items.map(|item| (item.key, Some(item.record.value))).collect();
             for key in batch.keys() {
                 to_delete.remove(key);
@@ -185,7 +192,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
             // Collect the events that have already arrived, and write them as one batch.
             let wait = if changes.is_empty() { Duration::MAX } else { Duration::ZERO };
             match tokio::time::timeout(wait, watcher.next()).await {
-                Ok(Some(Ok(event))) if is_lock(&event.key) => continue,
+                Ok(Some(Ok(event))) if is_lock_key(&event.key) => continue,
                 Ok(Some(Ok(event))) => {
                     changes.insert(event.key, event.record.map(|record| record.value));
                     if changes.len() < BATCH_KEYS_MAX {
@@ -230,7 +237,7 @@ async fn all_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<Bytes>, Cl
     while more {
         let page = listing.next(BATCH_KEYS_MAX as u32).await?;
         more = page.more;
-        keys.extend(page.items.into_iter().map(|item| item.key).filter(|key| !is_lock(key)));
+        keys.extend(page.items.into_iter().map(|item| item.key).filter(|key| !is_lock_key(key)));
     }
     Ok(keys)
 }

@@ -25,7 +25,7 @@ impl Client {
     /// [`Error::Denied`] without the token of an admin, and [`Error::Unavailable`] if no server
     /// sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
-        let mut last = Error::Unavailable("there is no server".to_owned());
+        let mut last = Error::Unavailable("no server is configured".to_owned());
         // Try only the configured servers. The shard map also lists servers of other clusters,
         // which hold different keys.
         for server in &self.settings().servers {

@@ -36,7 +36,7 @@ pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, C
     let stream = connect_tcp(address).await?;
     let Some(tls) = tls else { return Ok(Stream::Plain(stream)) };
     let encrypted = timeout(HANDSHAKE_TIMEOUT, tls.encrypt(address, stream)).await;
-    let encrypted = encrypted.unwrap_or_else(|_| Err("no secure connection in time".to_owned()));
+    let encrypted = encrypted.unwrap_or_else(|_| Err("the TLS handshake timed out".to_owned()));
     encrypted.map_err(|text| ConnectError { refused_everywhere: false, text })
 }
 
@@ -52,7 +52,7 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
     for candidate in candidates {
         let error = match timeout(CONNECT_TIMEOUT, connect_to(candidate)).await {
             Ok(Ok(stream)) => {
-                let prepared = prepare(&stream);
+                let prepared = configure_socket(&stream);
                 prepared.map_err(|error| ConnectError {
                     refused_everywhere: false,
                     text: error_text(&error),
@@ -87,9 +87,9 @@ async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
 
 /// Configures a connection, on either end. Messages are small and urgent, so Nagle's algorithm is
 /// disabled.
-pub fn prepare(stream: &TcpStream) -> io::Result<()> {
+pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    keep_alive(stream)?;
+    enable_keep_alive(stream)?;
     // Without this limit, it can take minutes until unacknowledged data makes the connection fail.
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, 5000)?;
@@ -98,7 +98,7 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
 
 /// Enables TCP keep-alive, which detects dead idle connections. It also keeps firewalls from
 /// forgetting an idle connection and then silently dropping its packets.
-pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+pub fn enable_keep_alive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(2))?;

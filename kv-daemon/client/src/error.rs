@@ -86,7 +86,7 @@ impl fmt::Display for Error {
                 problem.fmt(f)
             }
             Error::Compacted => {
-                write!(f, "some changes are forgotten; read the keys again and begin a new watch")
+                write!(f, "the history was compacted; read the keys again and begin a new watch")
             }
             Error::InvalidAnswer(why) => {
                 write!(f, "the answer is not from a kv server, check the URL: {why}")

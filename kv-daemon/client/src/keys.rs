@@ -113,12 +113,12 @@ impl Client {
             return grpc::keys::get(self, key, level).await;
         }
         let mut call = Call::get(key_path(key));
-        push_level(&mut call.target, level);
+        push_read_level(&mut call.target, level);
         let reply = self.request(Some(key), Access::Read, call).await?;
         if reply.status == hyper::StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        let invalid = || Error::InvalidAnswer("the headers of the key are missing".to_owned());
+        let invalid = || Error::InvalidAnswer("the key's revision headers are missing".to_owned());
         let tag = reply.header(&ETAG).map(|tag| tag.trim_matches('"').parse());
         Ok(Some(Record {
             mod_revision: tag.and_then(Result::ok).ok_or_else(invalid)?,
@@ -223,7 +223,8 @@ impl Client {
     pub async fn transaction(&self, command: &Command) -> Result<TransactionResult, Error> {
         let mut call = Call::new(Method::POST, "/txn");
         let json = transaction::to_json(command).ok_or_else(|| {
-            let title = "`POST /txn` has no queries, rewrites or lists of revisions".to_owned();
+            let title =
+                "`POST /txn` does not support queries, rewrites or lists of revisions".to_owned();
             Error::InvalidRequest(Problem { title, ..Problem::default() })
         })?;
         call.body = json.to_string().into();
@@ -264,7 +265,7 @@ fn set_condition(call: &mut Call, precondition: Precondition) {
 
 /// For a stale read, adds the query parameters `consistency=stale` and, if set, `max_stale`. Adds
 /// nothing for a linearizable read, which is the server's default.
-pub(super) fn push_level(target: &mut String, level: ReadLevel) {
+pub(super) fn push_read_level(target: &mut String, level: ReadLevel) {
     if let ReadLevel::Stale { max_stale } = level {
         push_param(target, "consistency", b"stale");
         if let Some(limit) = max_stale {

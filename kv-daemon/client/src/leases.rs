@@ -46,8 +46,8 @@ impl Client {
     /// # Errors
     /// [`Error::InvalidRequest`] if there is no such lease (any more).
     pub async fn renew_lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
-        self.lease_info(lease_call(Method::POST, &format!("/leases/{id}/keepalive"), key), key)
-            .await
+        let call = lease_call(Method::POST, &format!("/leases/{id}/keepalive"), key);
+        self.request_lease_info(call, key).await
     }
 
     /// Shows a lease with its keys, and its remaining time to live.
@@ -55,7 +55,7 @@ impl Client {
     /// # Errors
     /// As [`Client::renew_lease`].
     pub async fn lease(&self, key: &[u8], id: u64) -> Result<LeaseInfo, Error> {
-        self.lease_info(lease_call(Method::GET, &format!("/leases/{id}"), key), key).await
+        self.request_lease_info(lease_call(Method::GET, &format!("/leases/{id}"), key), key).await
     }
 
     /// Ends a lease and deletes its keys.
@@ -90,7 +90,7 @@ impl Client {
     }
 
     /// Sends a show or renew request. Both are safe to retry, so both use `Access::Read`.
-    async fn lease_info(&self, call: Call, key: &[u8]) -> Result<LeaseInfo, Error> {
+    async fn request_lease_info(&self, call: Call, key: &[u8]) -> Result<LeaseInfo, Error> {
         let reply = self.request(non_empty(key), Access::Read, call).await?;
         LeaseJson::parse(&reply.body).map_err(Error::InvalidAnswer)
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::classify::Access;
 use crate::error::Error;
 use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
-use crate::keys::{parse_json, push_level};
+use crate::keys::{parse_json, push_read_level};
 use crate::pool::Call;
 use crate::url::push_param;
 use crate::{Client, grpc};
@@ -91,7 +91,7 @@ impl Listing {
         let item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
         let items: Option<Vec<Item>> = page.items.into_iter().map(item).collect();
         let items =
-            items.ok_or_else(|| Error::InvalidAnswer("an item without a key".to_owned()))?;
+            items.ok_or_else(|| Error::InvalidAnswer("a list item has no key".to_owned()))?;
         let more = page.next.is_some();
         if self.cursor.is_none() {
             self.revision = Some(page.revision);
@@ -125,7 +125,7 @@ impl Listing {
         if self.options.keys_only {
             push_param(&mut target, "keys", b"true");
         }
-        push_level(&mut target, self.options.level);
+        push_read_level(&mut target, self.options.level);
         if let Some(cursor) = &self.cursor {
             push_param(&mut target, "cursor", cursor.as_bytes());
         }

@@ -86,7 +86,7 @@ impl Client {
     ) -> Result<Reply, Error> {
         let mut call = Call::new(method, target);
         call.body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
-        let mut last = Error::Unavailable("no server is given".to_owned());
+        let mut last = Error::Unavailable("no server is configured".to_owned());
         for server in &self.settings().servers {
             match self.write_at(server, call.clone()).await {
                 Err(error @ Error::Unavailable(_)) => last = error,

@@ -157,7 +157,7 @@ impl Pool {
                     return Err(NothingSent("no connection in time".to_owned()));
                 }
             }
-            let sent = request.take().expect("a request that was not sent is put back");
+            let sent = request.take().expect("the loop repeats only while the request is unsent");
             let answered = timeout_at(deadline.into(), sender.try_send_request(sent)).await;
             let response = match answered {
                 Ok(Ok(response)) => response,

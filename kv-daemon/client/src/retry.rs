@@ -62,14 +62,15 @@ impl Client {
             let next = classify(access, result);
             let is_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_unknown;
-            let with_server = |error| with_server(server, error_to_report(error, may_be_applied));
+            let add_server_url =
+                |error| add_server_url(server, error_to_report(error, may_be_applied));
             let (retry_after, error) = match next {
                 NextStep::Return(reply) => {
                     route.servers.prefer(index);
                     return Ok(reply);
                 }
                 NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
-                NextStep::Fail(error) => return Err(with_server(error)),
+                NextStep::Fail(error) => return Err(add_server_url(error)),
                 // A redirect is followed only if it is newer than what we know about the slot, so
                 // redirects cannot loop. Resending a write there is safe: the stored answers that
                 // detect duplicate writes move to the new owner together with their slot.
@@ -110,7 +111,7 @@ impl Client {
                 rounds += 1;
             }
             if deadline <= Instant::now() + wait {
-                return Err(with_server(error));
+                return Err(add_server_url(error));
             }
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
@@ -129,8 +130,8 @@ impl Client {
     /// whatever its status.
     pub async fn request_from(&self, server: &ServerUrl, call: Call) -> Result<Reply, Error> {
         self.exchange_once(server, &call).await.map_err(|error| match error {
-            ExchangeError::NothingSent(why) => with_server(server, Error::Unavailable(why)),
-            ExchangeError::MaybeSent(why) => with_server(server, Error::Timeout(why)),
+            ExchangeError::NothingSent(why) => add_server_url(server, Error::Unavailable(why)),
+            ExchangeError::MaybeSent(why) => add_server_url(server, Error::Timeout(why)),
         })
     }
 
@@ -140,7 +141,7 @@ impl Client {
             NextStep::Return(reply) => Ok(reply),
             NextStep::Fail(error)
             | NextStep::Retry { error, .. }
-            | NextStep::Redirect { error, .. } => Err(with_server(server, error)),
+            | NextStep::Redirect { error, .. } => Err(add_server_url(server, error)),
         }
     }
 
@@ -209,7 +210,7 @@ impl Client {
             let reply = match self.exchange(server, &call, until).await {
                 Ok(reply) => reply,
                 Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                    last_error = Some(with_server(server, Error::Unavailable(why)));
+                    last_error = Some(add_server_url(server, Error::Unavailable(why)));
                     continue;
                 }
             };
@@ -220,33 +221,34 @@ impl Client {
                     Err(error) => {
                         log::warn!("{server} sent a shard map that cannot be used: {error}");
                         let error = Error::InvalidAnswer(error.to_string());
-                        last_error = Some(with_server(server, error));
+                        last_error = Some(add_server_url(server, error));
                     }
                 },
                 304 if routes.knows_of_newer_map() => has_found_map = true,
                 304 => {
-                    routes.not_modified();
+                    routes.on_not_modified();
                     return None;
                 }
                 // This server's cluster has no map, but another cluster may. Keep asking.
                 404 if routes.knows_of_map() => {}
                 404 => {
-                    routes.no_map_found();
+                    routes.on_no_map();
                     return None;
                 }
                 _ => {
                     let problem = problem(&reply);
-                    last_error = Some(with_server(server, Error::Unavailable(problem.to_string())));
+                    last_error =
+                        Some(add_server_url(server, Error::Unavailable(problem.to_string())));
                 }
             }
         }
         if has_found_map {
-            routes.not_modified();
+            routes.on_not_modified();
             return None;
         }
         match last_error {
-            Some(_) => routes.fetch_failed(),
-            None => routes.no_map_found(),
+            Some(_) => routes.on_fetch_failed(),
+            None => routes.on_no_map(),
         }
         last_error
     }
@@ -316,7 +318,7 @@ pub(super) fn random() -> u64 {
 }
 
 /// Adds the server's URL to the message of an error.
-fn with_server(server: &ServerUrl, error: Error) -> Error {
+fn add_server_url(server: &ServerUrl, error: Error) -> Error {
     match error {
         Error::Unavailable(why) => Error::Unavailable(format!("{server}: {why}")),
         Error::OutcomeUnknown(why) => Error::OutcomeUnknown(format!("{server}: {why}")),

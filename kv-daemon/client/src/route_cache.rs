@@ -31,14 +31,14 @@ impl Servers {
     }
 
     /// The servers at these URLs; `None` if no URL can be used.
-    pub(super) fn at(urls: &[String]) -> Option<Servers> {
+    pub(super) fn from_urls(urls: &[String]) -> Option<Servers> {
         let list: Vec<ServerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
         (!list.is_empty()).then(|| Servers::new(list))
     }
 
     /// Whether these are the servers at `urls`.
-    pub(super) fn are_at(&self, urls: &[String]) -> bool {
-        Servers::at(urls).is_some_and(|other| other.list == self.list)
+    pub(super) fn match_urls(&self, urls: &[String]) -> bool {
+        Servers::from_urls(urls).is_some_and(|other| other.list == self.list)
     }
 
     pub(super) fn list(&self) -> &[ServerUrl] {
@@ -158,7 +158,7 @@ impl RouteCache {
         let mut cached = self.write();
         let Some(router) = &cached.router else { return by_forwarding() };
         let target = router.route(key);
-        let Some(servers) = Servers::at(target.urls) else { return by_forwarding() };
+        let Some(servers) = Servers::from_urls(target.urls) else { return by_forwarding() };
         let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
         cached.clusters.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
@@ -187,7 +187,8 @@ impl RouteCache {
         let Some(router) = &mut cached.router else { return false };
         let is_new = router.on_redirect(moved);
         // Drop the owner's cached servers if the redirect lists different URLs.
-        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.are_at(&moved.urls)) {
+        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.match_urls(&moved.urls))
+        {
             cached.clusters.remove(&moved.owner);
         }
         is_new
@@ -219,7 +220,7 @@ impl RouteCache {
             // Keep the server lists that have not changed, because they remember which server to
             // try first.
             cached.clusters.retain(|id, servers| {
-                members.iter().any(|member| member.id == *id && servers.are_at(&member.urls))
+                members.iter().any(|member| member.id == *id && servers.match_urls(&member.urls))
             });
             if cached.all_servers.as_ref().is_none_or(|old| old.list != all_servers.list) {
                 cached.all_servers = Some(Arc::new(all_servers));
@@ -238,17 +239,17 @@ impl RouteCache {
     }
 
     /// Records that no server could send the map.
-    pub(super) fn fetch_failed(&self) {
+    pub(super) fn on_fetch_failed(&self) {
         self.write().failed_at = Some(Instant::now());
     }
 
     /// Records that a server said that the map has not changed.
-    pub(super) fn not_modified(&self) {
+    pub(super) fn on_not_modified(&self) {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
         cached.failed_at = None;
         if let Some(router) = &mut cached.router {
-            router.not_modified();
+            router.on_not_modified();
         }
     }
 
@@ -264,7 +265,7 @@ impl RouteCache {
     }
 
     /// Records that there is no map, and drops all cached routes.
-    pub(super) fn no_map_found(&self) {
+    pub(super) fn on_no_map(&self) {
         *self.write() = Cached { fetched_at: Some(Instant::now()), ..Cached::default() };
     }
 
@@ -326,7 +327,7 @@ mod tests {
             (authority(&routes.route(b"k")), routes.route(b"k").epoch),
             ("127.0.0.1:9", None)
         );
-        routes.no_map_found();
+        routes.on_no_map();
         assert_eq!(routes.freshness(), Freshness::Fresh);
         routes.on_epoch(Epoch(1));
         assert_eq!(routes.freshness(), Freshness::Stale);
@@ -374,7 +375,7 @@ mod tests {
         let asked: Vec<&str> = servers.list().iter().map(ServerUrl::authority).collect();
         assert_eq!(asked, ["127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:2"]);
         routes.on_epoch(Epoch(2));
-        routes.fetch_failed();
+        routes.on_fetch_failed();
         assert_eq!(freshness_after_pause(&routes), Freshness::Fresh, "the next fetch must wait");
     }
 

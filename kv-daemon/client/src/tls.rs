@@ -72,7 +72,7 @@ impl ClientTls {
     pub async fn encrypt(&self, address: &str, stream: TcpStream) -> Result<Stream, String> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let name = name.map_err(|_| format!("`{host}` cannot be the name of a certificate"))?;
+        let name = name.map_err(|_| format!("`{host}` is not a valid host name for TLS"))?;
         let connector = TlsConnector::from(self.config.get());
         let stream = connector.connect(name, stream).await;
         let stream = stream.map_err(|error| format!("no secure connection: {error}"))?;

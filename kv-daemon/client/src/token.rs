@@ -37,7 +37,7 @@ pub fn check_prefixes(prefixes: &[String], is_admin: bool) -> Result<(), String>
         return Err("an admin cannot be limited to prefixes".to_owned());
     }
     if prefixes.iter().any(String::is_empty) {
-        return Err("an empty prefix covers all keys: leave it out if that is meant".to_owned());
+        return Err("an empty prefix covers all keys: omit it to allow all keys".to_owned());
     }
     match prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
         Some(it) => Err(format!("the prefix `{it}` also covers `{it}x`: write `{it}/`")),

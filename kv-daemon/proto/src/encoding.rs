@@ -87,7 +87,7 @@ impl Encoding {
 pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
     let Some(mut head) = buffer.get(..FRAME_HEAD_BYTES) else { return Ok(None) };
     if head.get_u8() != 0 {
-        return Err(Status::new(Code::Unimplemented, "send messages without compression"));
+        return Err(Status::new(Code::Unimplemented, "compressed messages are not supported"));
     }
     let length = head.get_u32() as usize;
     if bytes_max < length {
@@ -146,10 +146,10 @@ fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
         if OPERATIONS_MAX < count { Err(Status::TOO_MANY_OPERATIONS) } else { Ok(()) }
     };
     while let Some(mut transaction) = unread.pop() {
-        while let Some((number, mut part)) = next_nested(&mut transaction)? {
+        while let Some((number, mut part)) = next_length_delimited(&mut transaction)? {
             count_one()?;
             while matches!(number, SUCCESS | FAILURE)
-                && let Some((kind, request)) = next_nested(&mut part)?
+                && let Some((kind, request)) = next_length_delimited(&mut part)?
             {
                 if kind == REQUEST_TXN {
                     count_one()?;
@@ -162,7 +162,7 @@ fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
 }
 
 /// Reads past the next length-delimited field. Returns its field number and its content.
-fn next_nested<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
+fn next_length_delimited<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, Status> {
     while !message.is_empty() {
         let (number, kind) = decode_key(message).map_err(Status::invalid)?;
         let begin = *message;

@@ -18,6 +18,6 @@ fn the_types_are_those_of_the_description() {
         if env::var_os("UPDATE").is_some() {
             fs::write(&path, &expected).unwrap();
         }
-        assert!(fs::read(&path).unwrap() == expected, "{path} is old; UPDATE=1 writes it again");
+        assert!(fs::read(&path).unwrap() == expected, "{path} is outdated; run with UPDATE=1");
     }
 }

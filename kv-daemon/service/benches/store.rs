@@ -148,9 +148,9 @@ impl Dir {
     fn new(name: &str) -> Dir {
         let name = format!("store-bench-{name}-{}", std::process::id());
         let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
-        let disk = FileDisk::open(&path).expect("a folder in the target directory");
+        let disk = FileDisk::open(&path).expect("the target directory is writable");
         let owner = FileOwner { cluster: ClusterId(1), node: NodeId(1) };
-        let snapshots = SnapshotStore::open(Arc::new(disk), owner).expect("an empty folder");
+        let snapshots = SnapshotStore::open(Arc::new(disk), owner).expect("the directory is empty");
         Dir { path, snapshots }
     }
 
@@ -169,16 +169,16 @@ impl Dir {
     /// Verifies the snapshot file and restores a store from it, as a node does when it starts.
     fn read(&self) -> SharedStore {
         self.snapshots.verify(POSITION).expect("the snapshot is intact");
-        let mut reader = self.snapshots.reader(POSITION).expect("a snapshot");
+        let mut reader = self.snapshots.reader(POSITION).expect("the snapshot exists");
         let mut store = SharedStore::new();
         let mut step = Restore::Begin;
         loop {
             let is_last = step == Restore::End;
-            store.restore(step).expect("a snapshot written by a store");
+            store.restore(step).expect("a store wrote this snapshot");
             if is_last {
                 return store;
             }
-            let piece = reader.next_piece().expect("a verified file");
+            let piece = reader.next_piece().expect("the file was verified");
             step = piece.map_or(Restore::End, Restore::Piece);
         }
     }
@@ -186,7 +186,7 @@ impl Dir {
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.path).expect("a directory that only this benchmark uses");
+        std::fs::remove_dir_all(&self.path).expect("only this benchmark uses the directory");
     }
 }
 

@@ -132,7 +132,7 @@ impl BackupEncoder {
         let mut out = Vec::new();
         match &self.next {
             Next::Info(info) => {
-                let json = serde_json::to_vec(info).expect("numbers and texts can be encoded");
+                let json = serde_json::to_vec(info).expect("numbers and strings can be encoded");
                 out.put_slice(MAGIC);
                 self.put_block(&mut out, &json);
                 self.next = Next::Snapshot;
@@ -204,13 +204,13 @@ fn read(
 ) -> Result<VerifiedBackup, BackupError> {
     let mut reader = Reader { file, position: 0 };
     if reader.take(MAGIC.len())? != MAGIC[..] {
-        return Err(BackupError { position: 0, what: "this is not a backup of kv".to_owned() });
+        return Err(BackupError { position: 0, what: "this is not a kv backup".to_owned() });
     }
     let (position, json) = reader.block()?;
     let at = |what| BackupError { position, what };
     let info: BackupInfo = serde_json::from_slice(&json).map_err(|why| at(why.to_string()))?;
     if info.format != FORMAT {
-        let what = format!("it has format {}, and this program reads {FORMAT}", info.format);
+        let what = format!("it has format {}; this program needs format {FORMAT}", info.format);
         return Err(at(what));
     }
     let mut digest = XxHash64::with_seed(0);
@@ -231,7 +231,7 @@ fn read(
     }
     match reader.file.read(&mut [0]) {
         Ok(0) => Ok(VerifiedBackup { info, digest: digest.finish() }),
-        _ => Err(reader.error("there is something after the end")),
+        _ => Err(reader.error("there are extra bytes after the end")),
     }
 }
 
@@ -248,7 +248,8 @@ impl<R: Read> Reader<R> {
         let (length, expected) = ([head[0], head[1], head[2], head[3]], &head[4..]);
         let bytes = u32::from_le_bytes(length) as usize;
         if BLOCK_BYTES_MAX < bytes {
-            return Err(BackupError { position, what: format!("a block of {bytes} bytes") });
+            let what = format!("a block of {bytes} bytes is too large");
+            return Err(BackupError { position, what });
         }
         let content = self.take(bytes).map_err(|error| BackupError { position, ..error })?;
         if checksum(position, length, &content).to_le_bytes() != *expected {

@@ -141,7 +141,7 @@ fn encode<T: Serialize>(mut message: T, values_of: fn(&mut T) -> Vec<&mut Bytes>
         .expect("requests and results can be encoded, and writing to memory cannot fail");
     assert!(
         head_length <= HEAD_BYTES_MAX,
-        "a head of {head_length} bytes, at most 64 MiB are allowed"
+        "the message head has {head_length} bytes; the limit is 64 MiB"
     );
     let values = if values.len() == 1 { values.remove(0) } else { values.concat().into() };
     Parts { head: head.into(), values }

@@ -66,7 +66,7 @@ pub struct ForwardedRequest {
 /// Decodes the frame of a request.
 pub fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
     if frame.len() < REQUEST_HEAD_BYTES {
-        return Err(format!("a forwarded request of only {} bytes", frame.len()));
+        return Err(format!("a forwarded request is too short: {} bytes", frame.len()));
     }
     let link = PeerLink {
         cluster: ClusterId(frame.get_u64_le()),
@@ -87,7 +87,7 @@ pub fn put_answer(chunk: &mut BytesMut, id: u64, result: &Parts) {
 /// Decodes the frame of an answer into the id of its request and the encoded result.
 pub fn read_answer(mut frame: Bytes) -> Result<(u64, Bytes), String> {
     if frame.len() < 8 {
-        return Err(format!("an answer of only {} bytes", frame.len()));
+        return Err(format!("an answer is too short: {} bytes", frame.len()));
     }
     let id = frame.get_u64_le();
     Ok((id, frame))
@@ -115,7 +115,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     }
     let len = u32::from_le_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]) as usize;
     if FRAME_BYTES_MAX < len {
-        return Err(format!("a frame of {len} bytes, at most {FRAME_BYTES_MAX} are allowed"));
+        return Err(format!("a frame has {len} bytes; the limit is {FRAME_BYTES_MAX}"));
     }
     if buffer.len() < PREFIX_BYTES + len {
         return Ok(None);
@@ -125,7 +125,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, String> {
     frame.advance(PREFIX_BYTES);
     let computed = crc32fast::hash(&frame);
     if computed != stored {
-        return Err(format!("a frame with CRC {stored:08x}, its bytes have {computed:08x}"));
+        return Err(format!("wrong frame CRC: stored {stored:08x}, computed {computed:08x}"));
     }
     Ok(Some(frame))
 }

@@ -13,7 +13,7 @@ const PARAMS_MAX: usize = 64;
 
 /// Why a path has no valid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyFault {
+pub enum KeyError {
     /// The key has no bytes.
     Empty,
     /// The key has more than [`KEY_BYTES_MAX`] bytes.
@@ -23,11 +23,11 @@ pub enum KeyFault {
 }
 
 /// The key of a `/kv/{key}` path: everything after `/kv/`, percent-decoded once.
-pub fn key(raw: &str) -> Result<Bytes, KeyFault> {
-    let key = percent_decode(raw.as_bytes(), false).ok_or(KeyFault::BadEscape)?;
+pub fn key(raw: &str) -> Result<Bytes, KeyError> {
+    let key = percent_decode(raw.as_bytes(), false).ok_or(KeyError::BadEscape)?;
     match key.len() {
-        0 => Err(KeyFault::Empty),
-        len if KEY_BYTES_MAX < len => Err(KeyFault::TooLong),
+        0 => Err(KeyError::Empty),
+        len if KEY_BYTES_MAX < len => Err(KeyError::TooLong),
         _ => Ok(raft_core::buffer::from_slice(&key)),
     }
 }
@@ -104,7 +104,7 @@ impl<'a> Params<'a> {
             None | Some(b"false" | b"0") => Ok(false),
             Some(b"" | b"true" | b"1") => Ok(true),
             Some(_) => {
-                Err(BadParam(format!("`{name}` is a switch: give it no value, or true or false")))
+                Err(BadParam(format!("`{name}` is a switch: it must be true, false or empty")))
             }
         }
     }
@@ -182,12 +182,12 @@ mod tests {
 
     #[test]
     fn keys_outside_the_rules_are_refused() {
-        assert_eq!(key(""), Err(KeyFault::Empty));
-        assert_eq!(key("%"), Err(KeyFault::BadEscape));
-        assert_eq!(key("a%2"), Err(KeyFault::BadEscape));
-        assert_eq!(key("a%zz"), Err(KeyFault::BadEscape));
-        assert_eq!(key("%+1"), Err(KeyFault::BadEscape));
-        assert_eq!(key(&"k".repeat(KEY_BYTES_MAX + 1)), Err(KeyFault::TooLong));
+        assert_eq!(key(""), Err(KeyError::Empty));
+        assert_eq!(key("%"), Err(KeyError::BadEscape));
+        assert_eq!(key("a%2"), Err(KeyError::BadEscape));
+        assert_eq!(key("a%zz"), Err(KeyError::BadEscape));
+        assert_eq!(key("%+1"), Err(KeyError::BadEscape));
+        assert_eq!(key(&"k".repeat(KEY_BYTES_MAX + 1)), Err(KeyError::TooLong));
         assert!(key(&"%6b".repeat(KEY_BYTES_MAX)).is_ok());
     }
 

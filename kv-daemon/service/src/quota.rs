@@ -14,19 +14,19 @@ use crate::store::command::{Command, Keys, Operation};
 use crate::store::shared::SharedStore;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
-const KEY_OVERHEAD: u64 = 200;
+const KEY_OVERHEAD_BYTES: u64 = 200;
 
 impl Store {
     /// About how much memory all keys, values and leases take, in bytes. The history and the
     /// answers kept for retries have limits of their own.
     pub fn used_bytes(&self) -> u64 {
-        self.bytes() + KEY_OVERHEAD * (self.key_count() + self.lease_count())
+        self.bytes() + KEY_OVERHEAD_BYTES * (self.key_count() + self.lease_count())
     }
 
     /// The memory that a key and its value take; 0 if the key does not exist.
     fn bytes_of(&self, key: &[u8]) -> u64 {
         let stored = self.map.get(key);
-        stored.map_or(0, |stored| KEY_OVERHEAD + (key.len() + stored.value.len()) as u64)
+        stored.map_or(0, |stored| KEY_OVERHEAD_BYTES + (key.len() + stored.value.len()) as u64)
     }
 
     /// Whether these operations add more bytes than they free. Bytes freed by range deletes are not
@@ -39,7 +39,7 @@ impl Store {
         for operation in operations {
             match operation {
                 Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
-                    added += KEY_OVERHEAD + (key.len() + value.len()) as u64;
+                    added += KEY_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
                     freed += free(key);
                 }
                 Operation::Delete(Keys::One(key)) => freed += free(key),

@@ -27,7 +27,7 @@ pub const VALUE_BYTES_MAX: u64 = 1 << 30;
 pub const RETRY_KEY_BYTES_MAX: usize = 128;
 
 /// The shortest and the longest time to live, in milliseconds: a second, and ten years of 365 days.
-pub const TTL_MS: std::ops::RangeInclusive<u64> = 1000..=315_360_000_000;
+pub const TTL_MS_RANGE: std::ops::RangeInclusive<u64> = 1000..=315_360_000_000;
 
 /// The maximum number of items in one page of a list.
 pub const LIST_ITEMS_MAX: u32 = 10_000;
@@ -113,7 +113,7 @@ pub enum LeaseAction {
     Grant {
         /// The id of the lease; 0 lets the store choose an id.
         id: u64,
-        /// The time to live, counted from the last renewal; within [`TTL_MS`].
+        /// The time to live, counted from the last renewal; within [`TTL_MS_RANGE`].
         ttl_ms: u64,
     },
     /// Ends a lease and deletes its keys.
@@ -161,7 +161,7 @@ pub enum Expiry {
     Never,
     /// The key is deleted unless it is written again within this time.
     After {
-        /// Within [`TTL_MS`].
+        /// Within [`TTL_MS_RANGE`].
         ttl_ms: u64,
     },
     /// The key is deleted when this lease ends.
@@ -286,7 +286,7 @@ impl FromStr for EventId {
             let (revision, number) = text.split_once('.')?;
             Some(EventId { revision: revision.parse().ok()?, number: number.parse().ok()? })
         };
-        parse().ok_or("the id of an event has the form REVISION.NUMBER, like 7.0")
+        parse().ok_or("an event id must have the form REVISION.NUMBER, such as 7.0")
     }
 }
 
@@ -676,7 +676,7 @@ impl Request {
         let valid = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
         if let Some(retry_key) = self.retry_key() {
             let length = 1..=RETRY_KEY_BYTES_MAX;
-            valid(length.contains(&retry_key.len()), "a retry key is 1 to 128 bytes long")?;
+            valid(length.contains(&retry_key.len()), "a retry key must be 1 to 128 bytes long")?;
         }
         if let Some(key) = self.key() {
             valid(!key.is_empty(), "a key must not be empty")?;
@@ -686,17 +686,18 @@ impl Request {
             Request::Get { .. } | Request::Put { .. } | Request::Delete { .. } => Ok(()),
             Request::Lease { action, .. } => match action {
                 LeaseAction::Grant { ttl_ms, .. } => {
-                    valid(TTL_MS.contains(ttl_ms), "a time to live is 1 second to 10 years")
+                    let rule = "a time to live must be 1 second to 10 years";
+                    valid(TTL_MS_RANGE.contains(ttl_ms), rule)
                 }
                 LeaseAction::Revoke { id }
                 | LeaseAction::Renew { id }
-                | LeaseAction::Show { id } => valid(*id != 0, "the id of a lease is not 0"),
+                | LeaseAction::Show { id } => valid(*id != 0, "a lease id must not be 0"),
                 LeaseAction::List { .. } => Ok(()),
             },
             Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { text, .. } => {
-                valid(text.len() <= JSON_BYTES_MAX, "a shard map is at most 4 MiB long")
+                valid(text.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
             }
         }
     }

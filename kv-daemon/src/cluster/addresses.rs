@@ -47,7 +47,7 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
             let member = status.core.membership.member(node.me.node_id);
             // The log of a new member may end before the entry that adds it.
             if member.map_or(has_leader, |member| member.address == *address) {
-                log::info!("the cluster knows this node at {address}");
+                log::info!("the cluster has recorded this node's new address, {address}");
                 new_address = None;
             } else {
                 announce(&node, serving, &known, address).await;
@@ -75,8 +75,15 @@ async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address:
     for asked in known.iter().map(|spec| &spec.address).chain(members) {
         let body = body.clone().into();
         let (tls, headers) = (node.tls.nodes.as_deref(), HeaderMap::new());
-        let answer =
-            discovery::ask(asked, tls, Method::PATCH, &path, body, headers, ANSWER_TIMEOUT);
+        let answer = discovery::send_request(
+            asked,
+            tls,
+            Method::PATCH,
+            &path,
+            body,
+            headers,
+            ANSWER_TIMEOUT,
+        );
         let answer = answer.await;
         if answer.is_ok_and(|answer| answer.status.is_success()) {
             return;

@@ -1,6 +1,6 @@
 //! How a node without a cluster finds its peers, and then forms a cluster with them, joins theirs,
-//! or returns to one that still expects it. Other modules use `ask` and `hello` to send one-off
-//! requests to a node.
+//! or returns to one that still expects it. Other modules use `send_request` and `hello` to send
+//! one-off requests to a node.
 //!
 //! The rules are in [`raft_core::bootstrap`]. This file sends the requests (`GET /raft/hello`, and
 //! `POST /cluster/nodes` to ask a cluster to add this node) and reads the clock.
@@ -103,10 +103,10 @@ pub async fn run(
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             Some((id, answer)) = answered.recv() => lock().handle_answer(now(), id, answer),
-            Some(why) = refused.recv() => lock().not_admitted(now(), why),
+            Some(why) = refused.recv() => lock().record_refusal(now(), why),
             Ok(()) = former_peer.changed() => {
                 let member = former_peer.borrow_and_update().clone();
-                member.into_iter().for_each(|member| lock().called_by(now(), member));
+                member.into_iter().for_each(|member| lock().record_caller(now(), member));
             }
         }
     }
@@ -124,7 +124,8 @@ async fn request_admission(
     let body = serde_json::json!({ "id": id, "address": me.address, "voter": votes }).to_string();
     let (path, timeout) = ("/cluster/nodes", ADMISSION_TIMEOUT);
     let answer =
-        ask(member, tls, Method::POST, path, body.into(), HeaderMap::new(), timeout).await?;
+        send_request(member, tls, Method::POST, path, body.into(), HeaderMap::new(), timeout)
+            .await?;
     match answer.status.is_success() {
         true => Ok(()),
         false => Err(detail_of(&answer.body)),
@@ -156,7 +157,7 @@ pub struct NodeAnswer {
 
 /// Sends a small JSON request to the node at `host:port`, adding `headers`. Gives up after
 /// `time_limit`.
-pub async fn ask(
+pub async fn send_request(
     address: &str,
     tls: Option<&ClientTls>,
     method: Method,
@@ -186,7 +187,8 @@ pub async fn ask(
 /// Asks the node at `host:port` for its identity and state. The error is a human-readable reason.
 pub async fn hello(address: &str, tls: Option<&ClientTls>) -> Result<Hello, String> {
     let (path, headers) = ("/raft/hello", HeaderMap::new());
-    let answer = ask(address, tls, Method::GET, path, Bytes::new(), headers, HELLO_TIMEOUT);
+    let answer =
+        send_request(address, tls, Method::GET, path, Bytes::new(), headers, HELLO_TIMEOUT);
     let NodeAnswer { status, body } = answer.await?;
     if status != StatusCode::OK {
         return Err(unexpected_status(status, &detail_of(&body)));

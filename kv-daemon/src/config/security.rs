@@ -86,26 +86,25 @@ impl SecurityFlags {
         let clients = pair(&self.tls_cert, &self.tls_key);
         let nodes = pair(&self.peer_cert, &self.peer_key);
         if has_peers && clients.is_some() && nodes.is_none() {
-            return Err(
-                "with --tls-cert, nodes need certificates for each other too: give --peer-cert, \
-                        --peer-key and --peer-ca"
-                    .to_owned(),
-            );
+            return Err("with --tls-cert, connections between nodes need certificates too: set \
+                 --peer-cert, --peer-key and --peer-ca"
+                .to_owned());
         }
         if has_peers && nodes.is_none() && self.auth_file.is_some() {
-            let why = "with --auth-file, nodes have to recognize each other: give --peer-cert, \
-                       --peer-key and --peer-ca";
+            let why = "with --auth-file, nodes must authenticate each other: set --peer-cert, \
+                --peer-key and --peer-ca";
             return Err(why.to_owned());
         }
         if !self.insecure {
             if !is_local && clients.is_none() && self.auth_file.is_none() {
-                return Err("this node would listen to the network with neither TLS nor tokens: give --tls-cert \
-                            and --tls-key, or --auth-file, or --insecure if that is intended"
+                return Err("this node would be open to the network with neither TLS nor tokens: \
+                    set --tls-cert and --tls-key, or --auth-file, or --insecure if that is \
+                    intended"
                     .to_owned());
             }
             if has_peers && nodes.is_none() && !is_local {
-                return Err("everybody in the network could act as a node of this cluster: give --peer-cert, \
-                            --peer-key and --peer-ca, or --insecure if that is intended"
+                return Err("anyone on the network could act as a node of this cluster: set \
+                    --peer-cert, --peer-key and --peer-ca, or --insecure if that is intended"
                     .to_owned());
             }
         }

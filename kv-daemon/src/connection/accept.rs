@@ -25,7 +25,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use kv_client::connect::keep_alive;
+use kv_client::connect::enable_keep_alive;
 use kv_client::stream::Stream;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::runtime::Handle;
@@ -49,8 +49,8 @@ const TOO_MANY_CONNECTIONS: &str = "{\"type\":\"urn:kv:connections\",\
 \"outcome\":\"not_applied\",\"retry_after_ms\":1000}\n";
 
 const CROSS_SITE_DENIED: &str = "{\"type\":\"urn:kv:denied\",\
-\"title\":\"a web page of another site has sent this request\",\
-\"status\":403,\"detail\":\"Send it from a program, without the header Origin.\",\
+\"title\":\"cross-site requests from a web page are not allowed\",\
+\"status\":403,\"detail\":\"Send it from a program, without an Origin header.\",\
 \"outcome\":\"not_applied\"}\n";
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
@@ -121,7 +121,7 @@ pub struct AcceptLoop {
 /// error.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let bare = host.trim_matches(['[', ']']);
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     for address in lookup_host((bare, port)).await? {
         match TcpListener::bind(address).await {
             Ok(listener) => return Ok(listener),
@@ -255,7 +255,7 @@ async fn accept(
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
                 // Keep-alive detects clients and other nodes whose machine has failed.
-                let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream));
+                let _ = stream.set_nodelay(true).and_then(|()| enable_keep_alive(&stream));
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 let accepted = security.accept(stream, from);
@@ -321,7 +321,7 @@ async fn serve(
         biased;
         is_http2 = stream.is_http2() => is_http2,
         _ = stopping.changed() => return,
-        _ = timer.until_overdue(limits) => return,
+        _ = timer.wait_until_overdue(limits) => return,
     };
     // The futures are boxed, so that a connection takes only the memory for its own protocol.
     match is_http2 {
@@ -356,7 +356,7 @@ async fn serve_http1(
     let [peers, etcd_json] =
         [handlers.peers, handlers.etcd_json].map(|it| TowerToHyperService::new(warp::service(it)));
     let service = service_fn(|mut request: Request<Incoming>| {
-        timer.request_started();
+        timer.begin_request();
         admission.has_request.store(true, Ordering::Relaxed);
         let guard = ResponseGuard(Arc::clone(&timer));
         let has_body = !request.body().is_end_stream();
@@ -412,7 +412,7 @@ async fn serve_http1(
             let response =
                 response.map(|body| ResponseBody::new(Either::Left(body), memory, guard));
             if response.extensions().get::<EndlessResponse>().is_some() {
-                timer.endless_response_started();
+                timer.begin_endless_response();
             }
             Ok::<_, Infallible>(response)
         }
@@ -442,7 +442,7 @@ async fn serve_http1(
     };
     let mut ends = FuturesUnordered::from_iter([
         stopped.boxed(),
-        timer.until_overdue(limits).map(Some).boxed(),
+        timer.wait_until_overdue(limits).map(Some).boxed(),
     ]);
     loop {
         match select(connection.as_mut(), ends.next()).await {
@@ -483,7 +483,7 @@ struct ResponseGuard(Arc<PhaseTimer>);
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.0.response_sent();
+        self.0.end_response();
     }
 }
 

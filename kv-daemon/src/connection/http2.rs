@@ -82,9 +82,9 @@ pub async fn serve(
                 }
                 let idle = last_call.elapsed();
                 if timer.overdue(limits) == Some(Overdue::Write) {
-                    return Err("closed, because the client does not read".into());
+                    return Err("closed because the client stopped reading".into());
                 } else if limits.idle_timeout + limits.head_timeout < idle {
-                    return Err("closed, because it is idle".into());
+                    return Err("closed because it was idle".into());
                 } else if limits.idle_timeout < idle {
                     calls.connection.graceful_shutdown();
                 }

@@ -34,11 +34,13 @@ pub fn limit_clients(wanted: usize) -> Result<usize, String> {
     if clients < CLIENTS_MIN {
         let files_min = files_for(CLIENTS_MIN);
         return Err(format!(
-            "only {files} files can be open, at least {files_min} are needed: {advice}"
+            "the limit on open files is {files}, but at least {files_min} are needed: {advice}"
         ));
     }
     if clients < wanted {
-        log::warn!("only {files} files can be open, so at most {clients} clients: {advice}");
+        log::warn!(
+            "the limit on open files is {files}, so at most {clients} clients can connect: {advice}"
+        );
     }
     Ok(clients)
 }

@@ -50,10 +50,10 @@ pub struct PhaseTimer {
     /// When the phase began, in milliseconds after `origin`. To avoid reading the clock for each
     /// request, a phase change stores `NEVER`, and the next call of `overdue` replaces that with
     /// the current time.
-    phase_since: AtomicU64,
+    phase_since_ms: AtomicU64,
     /// When writing to the client became blocked, in milliseconds after `origin`. [`NEVER`] if it
     /// is not blocked.
-    write_blocked_since: AtomicU64,
+    write_blocked_since_ms: AtomicU64,
     /// Whether the last request may have been answered before its whole body was read.
     body_may_be_unread: AtomicBool,
 }
@@ -75,15 +75,15 @@ impl PhaseTimer {
         Arc::new(PhaseTimer {
             origin: Instant::now(),
             phase: AtomicU8::new(IDLE),
-            phase_since: AtomicU64::new(0),
-            write_blocked_since: AtomicU64::new(NEVER),
+            phase_since_ms: AtomicU64::new(0),
+            write_blocked_since_ms: AtomicU64::new(NEVER),
             body_may_be_unread: AtomicBool::new(false),
         })
     }
 
     /// Called when the headers of a request are complete. This also proves that the previous
     /// request's body was read in full.
-    pub fn request_started(&self) {
+    pub fn begin_request(&self) {
         self.body_may_be_unread.store(false, Ordering::Relaxed);
         self.phase.store(BUSY, Ordering::Relaxed);
     }
@@ -94,18 +94,18 @@ impl PhaseTimer {
     }
 
     /// Called at the start of a response that streams until the client closes the connection.
-    pub fn endless_response_started(&self) {
+    pub fn begin_endless_response(&self) {
         self.phase.store(ENDLESS, Ordering::Relaxed);
     }
 
     /// Called when hyper has taken the whole response, or has dropped it. Bytes that the socket has
     /// not accepted yet are subject to `write_timeout`.
-    pub fn response_sent(&self) {
-        self.phase_since.store(NEVER, Ordering::Relaxed);
+    pub fn end_response(&self) {
+        self.phase_since_ms.store(NEVER, Ordering::Relaxed);
         self.phase.store(IDLE, Ordering::Relaxed);
     }
 
-    pub async fn until_overdue(&self, limits: &HttpLimits) -> Overdue {
+    pub async fn wait_until_overdue(&self, limits: &HttpLimits) -> Overdue {
         let mut check = check_interval(limits);
         loop {
             check.tick().await;
@@ -117,10 +117,10 @@ impl PhaseTimer {
 
     pub fn overdue(&self, limits: &HttpLimits) -> Option<Overdue> {
         let past = |since: u64, limit: Duration| {
-            since != NEVER && limit < Duration::from_millis(self.now().saturating_sub(since))
+            since != NEVER && limit < Duration::from_millis(self.now_ms().saturating_sub(since))
         };
-        let since = self.phase_since.fetch_min(self.now(), Ordering::Relaxed);
-        if past(self.write_blocked_since.load(Ordering::Relaxed), limits.write_timeout) {
+        let since = self.phase_since_ms.fetch_min(self.now_ms(), Ordering::Relaxed);
+        if past(self.write_blocked_since_ms.load(Ordering::Relaxed), limits.write_timeout) {
             return Some(Overdue::Write);
         }
         match self.phase.load(Ordering::Relaxed) {
@@ -132,25 +132,25 @@ impl PhaseTimer {
     }
 
     /// The current time, in milliseconds after `origin`.
-    fn now(&self) -> u64 {
+    fn now_ms(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(NEVER - 1)
     }
 
-    fn bytes_received(&self) {
+    fn record_read(&self) {
         if self.phase.load(Ordering::Relaxed) == IDLE {
-            self.phase_since.store(NEVER, Ordering::Relaxed);
+            self.phase_since_ms.store(NEVER, Ordering::Relaxed);
             self.phase.store(HEAD, Ordering::Relaxed);
         }
     }
 
     fn record_write<T>(&self, result: &Poll<T>) {
-        match (result.is_pending(), self.write_blocked_since.load(Ordering::Relaxed)) {
-            (true, NEVER) => self.write_blocked_since.store(self.now(), Ordering::Relaxed),
+        match (result.is_pending(), self.write_blocked_since_ms.load(Ordering::Relaxed)) {
+            (true, NEVER) => self.write_blocked_since_ms.store(self.now_ms(), Ordering::Relaxed),
             (true, _) | (false, NEVER) => {}
             (false, _) => {
-                self.write_blocked_since.store(NEVER, Ordering::Relaxed);
+                self.write_blocked_since_ms.store(NEVER, Ordering::Relaxed);
                 // A client that is still reading a large response is not idle.
-                self.phase_since.store(NEVER, Ordering::Relaxed);
+                self.phase_since_ms.store(NEVER, Ordering::Relaxed);
             }
         }
     }
@@ -209,7 +209,7 @@ impl AsyncRead for TimedStream {
             buf.put_slice(self.first.drain(..length).as_slice());
         }
         if before < buf.filled().len() {
-            self.timer.bytes_received();
+            self.timer.record_read();
         }
         if let Some(eraser) = &mut self.http2 {
             eraser.erase(&mut buf.filled_mut()[before..]);
@@ -260,7 +260,7 @@ impl AsyncWrite for TimedStream {
             return Poll::Ready(Ok(()));
         }
         if self.timer.phase.swap(DISCARDING, Ordering::Relaxed) != DISCARDING {
-            self.timer.phase_since.store(self.timer.now(), Ordering::Relaxed);
+            self.timer.phase_since_ms.store(self.timer.now_ms(), Ordering::Relaxed);
         }
         let mut scratch = [0; 4096];
         while self.discarded < DISCARD_BYTES_MAX {
@@ -302,9 +302,9 @@ mod tests {
         assert_eq!(timer.overdue(&hour), None);
         timer.phase.store(HEAD, Ordering::Relaxed);
         assert_eq!(timer.overdue(&zero), Some(Overdue::Head));
-        timer.request_started();
+        timer.begin_request();
         assert_eq!(timer.overdue(&zero), None, "a request has limits of its own");
-        timer.write_blocked_since.store(0, Ordering::Relaxed);
+        timer.write_blocked_since_ms.store(0, Ordering::Relaxed);
         assert_eq!(timer.overdue(&zero), Some(Overdue::Write));
         timer.record_write(&Poll::Ready(()));
         assert_eq!(timer.overdue(&zero), None);
@@ -323,11 +323,11 @@ mod tests {
     fn slow_headers_do_not_extend_their_timeout() {
         let mut timer = PhaseTimer::new();
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
-        timer.bytes_received();
+        timer.record_read();
         let limits = limits_of(Duration::from_secs(50));
         assert_eq!(timer.overdue(&limits), None);
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
-        timer.bytes_received();
+        timer.record_read();
         assert_eq!(timer.overdue(&limits), Some(Overdue::Head));
     }
 
@@ -341,9 +341,9 @@ mod tests {
             let accepted = Stream::Plain(listener.accept().await.unwrap().0);
             TimedStream::new(accepted, Arc::clone(&timer))
         };
-        timer.request_started();
+        timer.begin_request();
         timer.expect_unread_body();
-        timer.request_started();
+        timer.begin_request();
         assert!(stream.shutdown().now_or_never().is_some());
         timer.expect_unread_body();
         assert!(stream.shutdown().now_or_never().is_none());

@@ -1,7 +1,7 @@
 //! TLS for accepted connections. Also tells clients and other nodes apart.
 //!
 //! Clients and nodes connect to the same port. A caller that asks for the ALPN protocol
-//! [`BETWEEN_NODES`] is a node: it gets this node's `--peer-cert`, and must present a certificate
+//! [`PEER_ALPN`] is a node: it gets this node's `--peer-cert`, and must present a certificate
 //! signed by the peer CA. All other callers are clients and get the certificate in `--tls-cert`.
 //! Without `--tls-cert`, clients connect without TLS.
 
@@ -26,7 +26,7 @@ use kv_client::tls::{
 };
 
 /// The ALPN protocol of connections between nodes.
-pub const BETWEEN_NODES: &[u8] = b"raft-kv";
+pub const PEER_ALPN: &[u8] = b"raft-kv";
 
 /// The title and the detail of the error response when a client sends a request that only nodes may
 /// send.
@@ -85,9 +85,7 @@ impl ConnectionSecurity {
         let nodes = config
             .nodes
             .as_ref()
-            .map(|PeerCertificates { own, authorities }| {
-                server(own, Some(authorities), BETWEEN_NODES)
-            })
+            .map(|PeerCertificates { own, authorities }| server(own, Some(authorities), PEER_ALPN))
             .transpose()?;
         let trusts_everybody = config.trusts_everybody();
         let needs_tokens = config.tokens.is_some();
@@ -125,19 +123,17 @@ impl ConnectionSecurity {
                     // Ignore a timeout: a client that is slow to read the explanation is not worth
                     // waiting for.
                     let _ = timeout(Duration::from_secs(1), explain_tls(stream)).await;
-                    Err(io::Error::other("it does not use TLS"))
+                    Err(io::Error::other("the client does not use TLS"))
                 }
             };
         }
         let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let is_node = hello
-            .client_hello()
-            .alpn()
-            .is_some_and(|mut names| names.any(|it| it == BETWEEN_NODES));
+        let is_node =
+            hello.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PEER_ALPN));
         let config = if is_node { &self.nodes } else { &self.clients };
         let Some(config) = config else {
             let who = if is_node { "nodes" } else { "clients" };
-            return Err(io::Error::other(format!("there is no certificate for {who}")));
+            return Err(io::Error::other(format!("no certificate is configured for {who}")));
         };
         let accepted = hello.into_stream(config.get()).await;
         if let (true, Err(error)) = (is_node, &accepted) {
@@ -153,8 +149,8 @@ impl ConnectionSecurity {
         if last.is_none_or(|last| LOG_INTERVAL < last.elapsed()) {
             *last = Some(Instant::now());
             log::warn!(
-                "no connection with the node at {address}: both need a valid certificate of the same \
-                 authority ({error})"
+                "the TLS handshake with the node at {address} failed: both nodes need a valid \
+                 certificate from the same authority ({error})"
             );
         }
     }
@@ -179,14 +175,14 @@ async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
 pub fn peer_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, String> {
     let Some(PeerCertificates { own, authorities }) = &config.nodes else { return Ok(None) };
     let files = TlsFiles { authorities: Some(authorities.clone()), own: Some(own.clone()) };
-    ClientTls::read(files, BETWEEN_NODES, true).map(|tls| Some(Arc::new(tls)))
+    ClientTls::read(files, PEER_ALPN, true).map(|tls| Some(Arc::new(tls)))
 }
 
 pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
     match refreshed {
         Ok(false) => {}
         Ok(true) => log::info!("{what} have changed, and the new ones are in use"),
-        Err(error) => log::error!("{what} stay as they were: {error}"),
+        Err(error) => log::error!("cannot reload {what}, keeping the old ones: {error}"),
     }
 }
 
@@ -203,7 +199,7 @@ fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
     if keys(clients)?.any(|key| of_nodes.contains(&key)) {
         return Err(
             "--tls-client-ca and --peer-ca have the same authority, so every client could \
-                    act as a node: sign the certificates of clients with another one"
+                    act as a node: sign client certificates with a different authority"
                 .to_owned(),
         );
     }

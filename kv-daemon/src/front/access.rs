@@ -175,8 +175,10 @@ impl Access {
             true => Ok(()),
             false => {
                 let names = self.prefixes.iter().map(|it| format!("`{}`", it.escape_ascii()));
-                let names: Vec<String> = names.collect();
-                Err(Denied::Forbidden(format!("Only keys that begin with {}.", names.join(" or "))))
+                let names = names.collect::<Vec<_>>().join(" or ");
+                Err(Denied::Forbidden(format!(
+                    "This token may use only keys that begin with {names}."
+                )))
             }
         }
     }

@@ -86,7 +86,7 @@ impl Shared {
         // requires have been applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
-        self.node.ask(request, deadline, RequestOrigin::default()).await?;
+        self.node.serve_request(request, deadline, RequestOrigin::default()).await?;
         Ok(self.node.require_serving().map_err(Failure::without_outcome)?.store.view())
     }
 

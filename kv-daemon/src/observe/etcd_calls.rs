@@ -31,7 +31,7 @@ impl EtcdCalls {
 
     pub fn write(&self, text: &mut Text) {
         let name = "kv_etcd_calls_total";
-        text.family(name, "counter", "Calls of etcd's API that have ended.");
+        text.family(name, "counter", "Completed calls to the etcd API.");
         let finished = self.finished.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for ((method, code), count) in finished {
             text.sample(name, &[("method", method), ("code", &format!("{code:?}"))], count);

@@ -36,7 +36,7 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
     // Ignore the message filter in `RUST_LOG` (the part after `/`), because it would also filter
     // the audit lines.
-    builder.parse_filters(&with_our_targets(filter.split('/').next().unwrap_or_default()));
+    builder.parse_filters(&translate_log_targets(filter.split('/').next().unwrap_or_default()));
     // A quieter `RUST_LOG` must not hide the audit lines, which record who changed what.
     builder.filter_module("audit", log::LevelFilter::Info);
     match format {
@@ -74,7 +74,7 @@ pub fn flush(timeout: Duration) {
 
 /// Translates the log targets that some scripts use in `RUST_LOG`, `distributed_kv_store` and
 /// `distributed_kv_store::raft`, to the names of our crates.
-fn with_our_targets(filter: &str) -> String {
+fn translate_log_targets(filter: &str) -> String {
     let targets =
         [("distributed_kv_store::raft", "raft_core"), ("distributed_kv_store", "kv_daemon")];
     targets
@@ -111,7 +111,7 @@ fn write_lines(lines: &Receiver<Vec<u8>>) {
     for line in lines {
         let line = String::from_utf8_lossy(&line);
         // The server works without stderr, so errors are ignored.
-        let _ = io::stderr().write_all(node_names::insert(&line).as_bytes());
+        let _ = io::stderr().write_all(node_names::replace_ids(&line).as_bytes());
         WRITTEN.fetch_add(1, Ordering::Relaxed);
         let dropped = dropped();
         if reported < dropped {

@@ -30,18 +30,18 @@ pub fn write(node: &KvNode, text: &mut Text) {
         text.gauge("kv_store_oldest_revision", "The oldest revision that can be read.", oldest);
         let (changes, bytes) = store.history_size();
         text.gauge("kv_store_history_changes", "Changes in the history.", changes);
-        text.gauge("kv_store_history_bytes", "Approximate memory that the history takes.", bytes);
+        text.gauge("kv_store_history_bytes", "Approximate memory used by the history.", bytes);
         text.gauge(
             "kv_store_used_bytes",
-            "Approximate memory that keys and values take.",
+            "Approximate memory used by keys and values.",
             store.used_bytes(),
         );
         text.gauge(
             "kv_store_quota_bytes",
-            "Memory that keys and values may take.",
+            "Memory limit for keys and values.",
             node.quota.bytes_max,
         );
-        text.gauge("kv_leases", "Leases, including those of single keys.", store.lease_count());
+        text.gauge("kv_leases", "Leases, including per-key TTLs.", store.lease_count());
         text.gauge("kv_watchers", "Open watches.", node.watches.count());
         add_carp_families(text, node, &store);
     }
@@ -69,7 +69,7 @@ fn add_raft_families(text: &mut Text, node: &KvNode, serving: &Serving) {
     text.gauge("kv_raft_learners", "Number of members without a vote.", learners);
     text.gauge(
         "kv_raft_is_joint",
-        "1 while the voters change: the old and the new ones decide together.",
+        "1 during joint consensus, while the set of voters changes.",
         u8::from(membership.is_joint()),
     );
     text.gauge(
@@ -79,7 +79,7 @@ fn add_raft_families(text: &mut Text, node: &KvNode, serving: &Serving) {
     );
     text.counter(
         "kv_raft_leader_changes_total",
-        "Changes of the leader that this node has seen.",
+        "Leader changes that this node has seen.",
         raft.leader_changes,
     );
     let name = "kv_raft_elections_total";

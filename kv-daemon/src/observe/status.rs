@@ -154,8 +154,8 @@ fn expected_elsewhere(serving: &Serving, status: &NodeStatus) -> Option<String> 
     Some(format!(
         "cluster {other} expects a member at this address, but this node is a cluster of its own. If it has \
          lost its disk: stop it, delete its data directory, and start it again with --join and the address of \
-         another member. If it was made with kv recover: stop the nodes of the old cluster. If it only has the \
-         address of a former member: remove that member from cluster {other}"
+         another member. If it was made with kv recover: stop the nodes of the old cluster. If it \
+         merely reuses the address of a former member: remove that member from cluster {other}"
     ))
 }
 
@@ -172,7 +172,7 @@ fn explain_no_leader(node: &KvNode, serving: &Serving, status: &NodeStatus) -> S
             Some(format!("{} ({}): {why}", member.name, member.address))
         })
         .collect();
-    let since = match serving.contact(status) {
+    let since = match serving.refresh_last_contact(status) {
         Some(contact) => {
             format!("no leader for {} s", serving.handle.now().since(contact).as_secs())
         }
@@ -364,7 +364,8 @@ mod tests {
         let answer = || {
             let get =
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
-            let answer = node.ask(get, node.started, RequestOrigin::default()).now_or_never();
+            let answer =
+                node.serve_request(get, node.started, RequestOrigin::default()).now_or_never();
             let health = health(&node);
             (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };

@@ -44,7 +44,7 @@ impl DamagedDir {
             check_can_be_renamed(path).and_then(|()| FileDisk::open(replacement_of(path)));
         if let Err(reason) = created {
             let message = format!(
-                "{}. No other directory can take the place of {} by itself ({reason}): if the cluster has \
+                "{}. {} cannot be replaced automatically ({reason}): if the cluster has \
                  the data, move the contents away, and start the node again",
                 exit.message,
                 path.display()
@@ -68,8 +68,8 @@ impl DamagedDir {
     pub fn log_replacement(&self) {
         log::error!("{}", self.exit.message);
         log::warn!(
-            "starting as a new node in {}, which asks the cluster to take it in place of the damaged one, \
-             and gets all data from it; {} is kept",
+            "starting as a new node in {}, which asks the cluster to accept it in place of the \
+             damaged one, and gets all data from it; {} is kept",
             self.replacement().display(),
             self.path.display()
         );
@@ -85,8 +85,8 @@ impl DamagedDir {
         let _ = fs::remove_file(new.join(LOCK));
         let _ = fs::remove_dir(new);
         let message = format!(
-            "{}. No cluster has called this node: if it belongs to one, start it with --join and the \
-             address of another member",
+            "{}. No cluster has contacted this node: if it belongs to one, start it with --join \
+             and the address of another member",
             self.exit.message
         );
         Exit { message, ..self.exit }

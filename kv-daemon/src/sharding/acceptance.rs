@@ -33,7 +33,7 @@ pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Re
                     Err(format!("The URLs of cluster {} belong to cluster {name}.", other.id))
                 }
                 None => Err(format!(
-                    "The URLs of cluster {} belong to a server that names no cluster.",
+                    "The URLs of cluster {} belong to a server that reports no cluster name.",
                     other.id
                 )),
             },

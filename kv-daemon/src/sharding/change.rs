@@ -121,7 +121,7 @@ pub async fn change_map(
                 cluster: first.coordinator().id.clone(),
                 text: first.to_json().into(),
             };
-            node.ask(request, deadline, Default::default()).await?;
+            node.serve_request(request, deadline, Default::default()).await?;
             first
         }
     };
@@ -162,7 +162,7 @@ async fn try_change(
 ) -> Result<ShardMap, Failure> {
     let (planned, mut base) = (change.clone(), current.clone());
     if let MapChange::Forget(lost) = change {
-        publish_moves(node, &mut base, lost).await?;
+        record_completed_moves(node, &mut base, lost).await?;
     }
     // Assigning slots to many members is slow, so it is not done on this thread.
     let next = tokio::task::spawn_blocking(move || planned.apply(base)).await;
@@ -219,7 +219,8 @@ async fn report_of_new_member(
 ) -> Result<Option<Report>, Failure> {
     let refuse = |why: String| refused(format!("cluster {} cannot be added: {why}", member.id));
     check_scheme(member, node.tls.clients).map_err(refuse)?;
-    let hint = "if it runs, and any of the clusters uses tokens or TLS, all need --peer-cert";
+    let hint =
+        "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
     clusters::report(node, member, known).await.map_err(|why| refuse(format!("{why}; {hint}")))
 }
 
@@ -237,7 +238,11 @@ fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
 /// Records all completed moves in `map` before the cluster `lost` is forgotten. Slots that have
 /// already left `lost` must stay with the clusters that now hold their keys. Other clusters may be
 /// lost too, so this waits for their reports only as long as an election may take.
-async fn publish_moves(node: &KvNode, map: &mut ShardMap, lost: &MemberId) -> Result<(), Failure> {
+async fn record_completed_moves(
+    node: &KvNode,
+    map: &mut ShardMap,
+    lost: &MemberId,
+) -> Result<(), Failure> {
     let give_up_at = Instant::now() + LEADER_WAIT_MAX;
     let others: Vec<Member> = map.members().iter().filter(|it| it.id != *lost).cloned().collect();
     let mut reports = clusters::reports(node, &others, map.epoch()).await;

@@ -23,7 +23,7 @@ pub async fn ask(
     deadline: Instant,
 ) -> Result<Answer, Failure> {
     if node.cluster_name().as_ref() == Some(&member.id) {
-        return node.ask(request, deadline, RequestOrigin::default()).await;
+        return node.serve_request(request, deadline, RequestOrigin::default()).await;
     }
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote, member);
     let outcome = match remote.forward(id, urls, &request, deadline, deadline, 1).await.forwarded {
@@ -54,7 +54,7 @@ pub async fn report(
             report => Ok(report.map(|report| *report)),
         };
     }
-    Err(format!("none of its nodes answers and has a leader; tried {:?}", member.urls))
+    Err(format!("each of its nodes is unreachable or has no leader; tried {:?}", member.urls))
 }
 
 /// Checks that the URLs which a map lists under this cluster's name lead to this cluster. The check
@@ -66,8 +66,8 @@ pub async fn check_own_urls(node: &KvNode, me: &Member) -> Result<(), String> {
     match raft_cluster_at(node, me).await {
         Some(theirs) if Some(theirs) == node.cluster() => Ok(()),
         Some(_) => Err(format!(
-            "the URLs of {id} in the shard map lead to another Raft cluster than this one; if this \
-             one replaces it, stop the other one, and set the new URLs with PUT /carp"
+            "the URLs of {id} in the shard map point to a different Raft cluster; to replace that \
+             cluster, stop it and set this cluster's URLs with PUT /carp"
         )),
         None => Err(format!(
             "it cannot reach itself at its URLs in the shard map, {urls:?}; if they have changed, \

@@ -44,7 +44,7 @@ pub async fn run(node: Arc<KvNode>) {
             log_problem(&store, &mut last_problem);
             // Drop the view now: while it exists, each write has to copy a part of the store.
             drop(store);
-            if let Some(pause) = importer.take_pause() {
+            if let Some(pause) = importer.take_freeze_duration() {
                 log::debug!("writes to the slots have waited for up to {pause:?}");
                 node.sharding.pauses.observe(pause);
             }
@@ -73,7 +73,7 @@ async fn propose(node: &KvNode, serving: &Serving, command: Bytes) -> Input {
                 && let Some(me) = ownership.shard_map().member(&id.to)
                 && let Err(why) = clusters::check_own_urls(node, me).await
             {
-                log::warn!("this cluster takes no slots: {why}");
+                log::warn!("this cluster cannot import slots: {why}");
                 tokio::time::sleep(URL_CHECK_PAUSE).await;
                 return Input::Failed;
             }

@@ -69,10 +69,7 @@ pub async fn run(node: Arc<KvNode>) {
         if let Some(me) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
             && let Err(why) = clusters::check_own_urls(&node, me).await
         {
-            log::warn!(
-                "this cluster does not follow the shard map of epoch {}: {why}",
-                map.epoch()
-            );
+            log::warn!("this cluster ignores the shard map of epoch {}: {why}", map.epoch());
             continue;
         }
         proposer.propose(ownership.cluster(), map, "the other clusters").await;
@@ -152,8 +149,10 @@ impl Proposer<'_> {
         }
         let (epoch, left) = (map.epoch(), map.slots_left());
         let request = Request::SetMap { cluster: me.clone(), text: map.to_json().into() };
-        let result =
-            self.node.ask(request, Instant::now() + TIMEOUT, RequestOrigin::default()).await;
+        let result = self
+            .node
+            .serve_request(request, Instant::now() + TIMEOUT, RequestOrigin::default())
+            .await;
         match &result {
             Ok(_) => log::info!(
                 "now using the shard map of epoch {epoch}, from {source}; {left} slots have to move"

@@ -121,7 +121,7 @@ async fn delete_in_each_cluster(
         let why = "the other cluster did not answer with the number of deleted keys".to_owned();
         Failure { reason: Reason::Invalid { why }, outcome: Some(Outcome::Unknown) }
     };
-    let own = node.ask(request.clone(), deadline, origin).await?;
+    let own = node.serve_request(request.clone(), deadline, origin).await?;
     let (mut sum, revision) = deleted(&own).ok_or_else(invalid)?;
     let ownership = node.serving().and_then(|serving| serving.store.ownership());
     let others: Vec<&Member> = ownership.iter().flat_map(|ownership| ownership.others()).collect();
@@ -252,7 +252,7 @@ impl Scatter<'_> {
         let query = ListQuery { after, limit, ..self.query.clone() };
         let request = Request::List { query, revision: None, level: self.level };
         let Some(Member { id, urls, .. }) = cluster else {
-            return listed(self.node.ask(request, self.deadline, self.origin).await);
+            return into_listed(self.node.serve_request(request, self.deadline, self.origin).await);
         };
         let unreachable = || Failure::without_outcome(Reason::Unreachable { cluster: id.clone() });
         let remote = &self.node.sharding.remote;
@@ -272,7 +272,7 @@ impl Scatter<'_> {
                         _ => unreachable(),
                     });
                 }
-                Forwarded::Answered(answer) if epoch.is_some() => return listed(answer),
+                Forwarded::Answered(answer) if epoch.is_some() => return into_listed(answer),
                 // That cluster has no shard map. It may be about to receive ours, so it is asked
                 // again until `give_up_at`.
                 Forwarded::Answered(_) if give_up_at <= Instant::now() => {
@@ -290,7 +290,7 @@ impl Scatter<'_> {
     }
 }
 
-fn listed(answer: Result<Answer, Failure>) -> Result<Listed, Failure> {
+fn into_listed(answer: Result<Answer, Failure>) -> Result<Listed, Failure> {
     match answer? {
         Answer::Listed(listed) => Ok(listed),
         _ => {

@@ -184,7 +184,7 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
             history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
         });
         // A slot move changes no key, but the watches of its keys still have to notice the move.
-        if next.revision <= store.last_move() {
+        if next.revision <= store.last_move_revision() {
             interests.wake_all();
         }
         match visited {

@@ -223,6 +223,6 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     assert!(link.is_symlink() && fs::read(&file).unwrap().starts_with(b"KVBACKUP"));
     assert_eq!(kv(&["-p", &port, "backup", "/dev/null"]).code, Some(0));
     let directory = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);
-    assert!(directory.err.contains("name a file, or add --every"), "{directory:?}");
+    assert!(directory.err.contains("specify a file, or add --every"), "{directory:?}");
     assert!(!fs::metadata("/dev/null").unwrap().is_file());
 }

@@ -138,7 +138,7 @@ fn each_outcome_has_its_exit_code() {
         refused.err.contains("connection refused") && refused.err.contains(&closed),
         "{refused:?}"
     );
-    assert!(refused.err.contains("name another node with -s or -p"), "{refused:?}");
+    assert!(refused.err.contains("choose another node with -s or -p"), "{refused:?}");
     assert_eq!(kv(&["-p", &closed, "health"]).code, Some(3));
     let one_of_two = format!("127.0.0.1:{},127.0.0.1:{closed}", node.port);
     assert_eq!(kv(&["-s", &one_of_two, "health"]).code, Some(8));

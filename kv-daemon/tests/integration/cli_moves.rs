@@ -22,14 +22,14 @@ fn url(array: &Array, cluster: usize) -> String {
 
 /// Runs `kv`, and checks its exit code and a part of its messages.
 #[track_caller]
-fn expect(array: &Array, args: &[&str], code: i32, message: &str) -> KvOutput {
+fn run_and_expect(array: &Array, args: &[&str], code: i32, message: &str) -> KvOutput {
     let ran = array.kv(args);
     assert!(ran.code == Some(code) && ran.err.contains(message), "{args:?}: {ran:?}");
     ran
 }
 
 fn progress(array: &Array) -> Value {
-    expect(array, &["carp", "moves", "--json"], 0, "").json()
+    run_and_expect(array, &["carp", "moves", "--json"], 0, "").json()
 }
 
 /// Writes 200 keys of 1000 bytes.
@@ -38,7 +38,7 @@ fn fill(array: &Array) {
 }
 
 fn key_count(array: &Array) -> usize {
-    expect(array, &["list", "--keys", "--all"], 0, "").text().lines().count()
+    run_and_expect(array, &["list", "--keys", "--all"], 0, "").text().lines().count()
 }
 
 #[test]
@@ -46,7 +46,8 @@ fn a_cluster_is_added_drained_and_removed() {
     let array = two_and_a_spare();
     fill(&array);
     let add = ["carp", "add", "c", "--url", &url(&array, 2), "--weight", "2"];
-    let dry = expect(&array, &[&add[..], &["--dry-run"]].concat(), 0, "nothing was changed");
+    let dry =
+        run_and_expect(&array, &[&add[..], &["--dry-run"]].concat(), 0, "nothing was changed");
     let table =
         "a\t1\tactive\t512\t256\t-256\nb\t1\tactive\t512\t256\t-256\nc\t2\tactive\t0\t512\t+512\n";
     assert_eq!((dry.text(), array.shard_map().epoch().0), (table, 1));
@@ -55,20 +56,21 @@ fn a_cluster_is_added_drained_and_removed() {
     let spare = array.port(2).to_string();
     let at_spare = |args: &[&str]| kv(&[&["-p", &spare], args].concat());
     assert_eq!(at_spare(&["put", "stray", "v"]).code, Some(0));
-    expect(&array, &add, 1, "holds 1 key");
+    run_and_expect(&array, &add, 1, "holds 1 key");
     assert_eq!((at_spare(&["get", "stray"]).text().trim(), array.shard_map().epoch().0), ("v", 1));
     assert_eq!(at_spare(&["delete", "stray"]).code, Some(0));
 
-    assert_eq!(expect(&array, &add, 0, "is in force in every cluster").text(), table);
+    assert_eq!(run_and_expect(&array, &add, 0, "is in force in every cluster").text(), table);
     assert_eq!(array.shard_map().slot_counts(), [256, 256, 512]);
-    expect(&array, &["carp", "check"], 0, "all 3 nodes have the shard map");
-    expect(&array, &["carp", "remove", "c"], 1, "still owns 512 slots");
-    expect(&array, &["carp", "forget", "c"], 2, "--accept-data-loss");
-    expect(&array, &["carp", "forget", "c", "--accept-data-loss"], 1, "still answers");
+    run_and_expect(&array, &["carp", "check"], 0, "all 3 nodes have the shard map");
+    run_and_expect(&array, &["carp", "remove", "c"], 1, "still owns 512 slots");
+    run_and_expect(&array, &["carp", "forget", "c"], 2, "--accept-data-loss");
+    run_and_expect(&array, &["carp", "forget", "c", "--accept-data-loss"], 1, "still answers");
 
-    let drained = expect(&array, &["carp", "drain", "c", "--json"], 0, "in every cluster").json();
+    let drained =
+        run_and_expect(&array, &["carp", "drain", "c", "--json"], 0, "in every cluster").json();
     assert_eq!((&drained["plan"]["moved"], &drained["changed"]), (&json!(512), &json!(true)));
-    expect(&array, &["carp", "remove", "c"], 0, "in every cluster");
+    run_and_expect(&array, &["carp", "remove", "c"], 0, "in every cluster");
     assert_eq!((array.shard_map().slot_counts(), key_count(&array)), (vec![512, 512], 200));
 }
 
@@ -76,12 +78,12 @@ fn a_cluster_is_added_drained_and_removed() {
 fn moves_are_paused_limited_resumed_and_cancelled() {
     let array = two_and_a_spare();
     fill(&array);
-    expect(&array, &["carp", "pause"], 0, "paused");
+    run_and_expect(&array, &["carp", "pause"], 0, "paused");
     let weight = ["carp", "weight", "b", "3"];
     let stalled = [&weight[..], &["--stall-timeout", "300ms"]].concat();
-    expect(&array, &stalled, 8, "moves are paused");
+    run_and_expect(&array, &stalled, 8, "moves are paused");
     assert_eq!(progress(&array)["moves"], json!([{ "from": "a", "to": "b", "slots": 256 }]));
-    let shown = expect(&array, &["carp", "show"], 0, "");
+    let shown = run_and_expect(&array, &["carp", "show"], 0, "");
     assert!(shown.text().starts_with("a\t1\tactive\t512\t50.00%\t256\t"), "{shown:?}");
 
     // Ctrl-C ends only the command, not the moves.
@@ -92,23 +94,31 @@ fn moves_are_paused_limited_resumed_and_cancelled() {
     kill_process(Pid::from_child(&watch), Signal::INT).unwrap();
     messages.read_to_string(&mut text).unwrap();
     assert_eq!(watch.wait().unwrap().code(), Some(130), "{text}");
-    assert!(text.contains("0 of 256 slots, paused") && text.contains("go on by"), "{text}");
+    assert!(
+        text.contains("0 of 256 slots, paused") && text.contains("continue in the background"),
+        "{text}"
+    );
 
     // At this speed the 50 kB would take minutes, so the move is cancelled in the middle.
-    expect(&array, &["carp", "limit", "0"], 2, "kv carp pause");
-    expect(&array, &["carp", "limit", "100B"], 0, "at most 100B per second");
-    expect(&array, &["carp", "resume"], 0, "moves continue");
+    run_and_expect(&array, &["carp", "limit", "0"], 2, "kv carp pause");
+    run_and_expect(&array, &["carp", "limit", "100B"], 0, "at most 100B per second");
+    run_and_expect(&array, &["carp", "resume"], 0, "moves continue");
     let copying = wait_for("a key has been copied", || {
         Some(progress(&array)).filter(|it| it["clusters"][1]["imported_keys"] != 0)
     });
     assert_eq!(copying["clusters"][1]["import"]["state"], "copying", "{copying}");
-    expect(&array, &["carp", "cancel"], 0, "the planned moves of 256 slots will be cancelled");
+    run_and_expect(
+        &array,
+        &["carp", "cancel"],
+        0,
+        "the planned moves of 256 slots will be cancelled",
+    );
     assert_eq!(array.shard_map().slot_counts(), [512, 512]);
     array.wait_key_count(200);
 
-    expect(&array, &["carp", "limit", "off"], 0, "without a speed limit");
-    expect(&array, &[&weight[..], &["--no-wait"]].concat(), 0, "kv carp moves --watch");
-    expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
+    run_and_expect(&array, &["carp", "limit", "off"], 0, "without a speed limit");
+    run_and_expect(&array, &[&weight[..], &["--no-wait"]].concat(), 0, "kv carp moves --watch");
+    run_and_expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
     assert_eq!((array.shard_map().slot_counts(), key_count(&array)), (vec![256, 768], 200));
 }
 
@@ -118,11 +128,11 @@ fn a_lost_cluster_is_reported_and_can_be_forgotten() {
     fill(&array);
     let kept = progress(&array)["clusters"][0]["keys"].clone();
     array.clusters[1].kill(0);
-    expect(&array, &["carp", "moves"], 8, "b does not answer");
+    run_and_expect(&array, &["carp", "moves"], 8, "b does not answer");
     let drain = ["carp", "drain", "b", "--stall-timeout", "300ms"];
-    expect(&array, &drain, 8, "b does not answer");
+    run_and_expect(&array, &drain, 8, "b does not answer");
     let forget = ["carp", "forget", "b", "--accept-data-loss"];
-    expect(&array, &forget, 0, "the keys in the 512 slots of b will be lost");
+    run_and_expect(&array, &forget, 0, "the keys in the 512 slots of b will be lost");
     assert_eq!((array.shard_map().slot_counts(), json!(key_count(&array))), (vec![1024], kept));
     fill(&array);
     assert_eq!(key_count(&array), 200);
@@ -136,16 +146,16 @@ fn a_lease_that_holds_up_a_move_is_named() {
     let owner = |key: &str| planned.route(key.as_bytes()).member;
     let mut others = (0..).map(|number| format!("other/{number}"));
     let other = others.find(|it| owner(it) == owner(&key) && !is_moving(&planned, it)).unwrap();
-    let lease = expect(&array, &["lease", "grant", "1h", "--key", &other], 0, "");
+    let lease = run_and_expect(&array, &["lease", "grant", "1h", "--key", &other], 0, "");
     let lease = lease.text().trim();
-    expect(&array, &["put", &key, "v", "--lease", lease], 0, "");
-    expect(&array, &["carp", "add", "c", "--url", &url(&array, 2), "--no-wait"], 0, "");
+    run_and_expect(&array, &["put", &key, "v", "--lease", lease], 0, "");
+    run_and_expect(&array, &["carp", "add", "c", "--url", &url(&array, 2), "--no-wait"], 0, "");
     wait_until("the lease is named", || {
         let shown = array.kv(&["carp", "moves"]);
         shown.code == Some(8) && shown.err.contains(&format!("lease {lease} "))
     });
-    expect(&array, &["lease", "revoke", lease, "--key", &other], 0, "");
-    expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
+    run_and_expect(&array, &["lease", "revoke", lease, "--key", &other], 0, "");
+    run_and_expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
 }
 
 /// A lock uses a lease, a queue of keys, and a watch for each waiter. All must survive the move.
@@ -155,7 +165,8 @@ fn a_lock_is_held_and_handed_over_after_its_slot_has_moved() {
     let add = Change::Add(array.member(2));
     let name = moving_key(&array.map_after(add.clone()), "lock");
     let (port, fences) = (array.port(0).to_string(), array.path("fences"));
-    let queue = || expect(&array, &["list", "locks/", "--keys"], 0, "").text().lines().count();
+    let queue =
+        || run_and_expect(&array, &["list", "locks/", "--keys"], 0, "").text().lines().count();
     // Each process holds the lock until its input is closed.
     let script = format!("read line; echo $KV_FENCE >> {}", fences.display());
     let mut processes = Vec::new();

@@ -75,7 +75,7 @@ fn the_shell_runs_lines() {
     let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
     let ran = kv_output(shell.output().unwrap());
     assert_eq!(ran.text(), "12\n", "{ran:?}");
-    for error in ["does not exist", "a quote is not closed", "no-such-command"] {
+    for error in ["does not exist", "missing closing quote", "no-such-command"] {
         assert!(ran.err.contains(error), "{ran:?}");
     }
 }

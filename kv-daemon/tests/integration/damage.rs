@@ -198,7 +198,7 @@ fn replacement(data: &Path) -> PathBuf {
 }
 
 /// The `.damaged-TIME` directories, which keep the damaged data of a replaced node.
-fn kept(data: &Path) -> Vec<PathBuf> {
+fn kept_damaged_dirs(data: &Path) -> Vec<PathBuf> {
     let prefix = format!("{}.damaged-", data.display());
     let entries = fs::read_dir(data.parent().expect("a parent directory")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
@@ -221,10 +221,10 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     // The replacement node is ready only once it is a voter.
     cluster.daemon(2).wait_ready();
     let log = cluster.daemon(2).stderr();
-    for part in ["is damaged at byte", "asks the cluster to take it in place", "is kept in"] {
+    for part in ["is damaged at byte", "asks the cluster to accept it in place", "is kept in"] {
         assert!(log.contains(part), "{part:?} is missing: {log}");
     }
-    let kept = kept(&data);
+    let kept = kept_damaged_dirs(&data);
     assert_eq!(kept.len(), 1, "{kept:?}");
     assert!(files(&kept[0]) == before, "the damaged data was changed");
     assert!(!replacement(&data).exists());
@@ -292,7 +292,7 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     cluster.start_node(0);
     wait_why(&cluster, "not added yet");
     assert!(data.clone().map(|data| files(&data)) == before, "the damaged data was changed");
-    assert!(data.iter().all(|data| kept(data).is_empty()), "a directory was renamed");
+    assert!(data.iter().all(|data| kept_damaged_dirs(data).is_empty()), "a directory was renamed");
 
     // Once one damaged node is repaired, there is a majority again, and the other damaged node is
     // replaced.
@@ -301,5 +301,5 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     cluster.start_node(0);
     (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     assert_eq!(cluster.get(1, "/kv/2"), value(2));
-    assert!(kept(&data[0]).is_empty() && kept(&data[1]).len() == 1);
+    assert!(kept_damaged_dirs(&data[0]).is_empty() && kept_damaged_dirs(&data[1]).len() == 1);
 }

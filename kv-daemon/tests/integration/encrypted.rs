@@ -12,7 +12,7 @@ use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 
 /// Text that every value contains, so that the tests can search the disk for it.
-const MARK: &str = "a value that nobody may read";
+const SECRET: &str = "a value that nobody may read";
 
 fn key_file(sandbox: &Sandbox, name: &str, byte: u8) -> PathBuf {
     let path = sandbox.path(name);
@@ -26,7 +26,7 @@ fn flags(key_file: &Path) -> Vec<String> {
 
 fn assert_nothing_is_readable(data: &Path) {
     for (path, bytes) in contents(data) {
-        for text in [MARK, "color", "node1"] {
+        for text in [SECRET, "color", "node1"] {
             let found = bytes.windows(text.len()).any(|window| window == text.as_bytes());
             assert!(!found, "{text:?} is readable in {}", path.display());
         }
@@ -50,9 +50,9 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     setup.flags = flags(&key);
     let mut daemon = setup.start();
     daemon.wait_ready();
-    daemon.put("/kv/color", MARK.as_bytes());
+    daemon.put("/kv/color", SECRET.as_bytes());
     assert_eq!(daemon.call(&Request::post("/cluster/snapshot", b"")).expect("a reply").status, 200);
-    daemon.put("/kv/color", MARK.as_bytes());
+    daemon.put("/kv/color", SECRET.as_bytes());
     daemon.kill();
     assert_nothing_is_readable(&setup.data);
 
@@ -79,7 +79,7 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     assert_nothing_is_readable(&setup.data);
     let mut daemon = setup.start();
     daemon.wait_ready();
-    assert_eq!(daemon.read("/kv/color").as_deref(), Some(MARK.as_bytes()));
+    assert_eq!(daemon.read("/kv/color").as_deref(), Some(SECRET.as_bytes()));
 }
 
 /// The node that replaces a damaged node encrypts its new directory too.
@@ -90,7 +90,7 @@ fn a_damaged_node_of_an_encrypted_cluster_takes_its_place_again() {
     (0..3).for_each(|i| cluster.setup(i).flags = flags(&key));
     cluster.start_all();
     cluster.wait_leader();
-    let value = MARK.repeat(1000);
+    let value = SECRET.repeat(1000);
     for key in 0..10 {
         cluster.put(0, &format!("/kv/{key}"), value.as_bytes());
     }

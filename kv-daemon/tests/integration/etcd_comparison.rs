@@ -18,7 +18,7 @@ use crate::support::random::Random;
 /// At most 12 keys, because etcd's sort is stable only up to 12 items.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff"];
 /// The id of a lease that is never revoked. Put operations inside transactions use it.
-const LASTING_LEASE: i64 = 99;
+const PERMANENT_LEASE: i64 = 99;
 
 #[test]
 fn random_operations_have_the_same_results() {
@@ -32,7 +32,7 @@ fn random_operations_have_the_same_results() {
     let mut errors = BTreeSet::new();
     for number in 0..number_from_env("OPERATIONS", 10_000) {
         let (path, request) = match number {
-            0 => ("lease/grant", json!({ "ID": LASTING_LEASE, "TTL": 9000 })),
+            0 => ("lease/grant", json!({ "ID": PERMANENT_LEASE, "TTL": 9000 })),
             _ => operations.next(),
         };
         let uses_json = operations.one_in(2);
@@ -211,7 +211,7 @@ impl Operations {
                     json!({ "key": key, "range_end": self.end(), "prev_kv": self.one_in(2) });
                 json!({ "request_delete_range": delete })
             }
-            _ => json!({ "request_put": self.put(key, LASTING_LEASE, false) }),
+            _ => json!({ "request_put": self.put(key, PERMANENT_LEASE, false) }),
         }
     }
 
@@ -221,7 +221,7 @@ impl Operations {
             1 => ("CREATE", "create_revision", json!(self.some_revision())),
             2 => ("MOD", "mod_revision", json!(self.some_revision())),
             3 => ("VALUE", "value", json!(self.value())),
-            _ => ("LEASE", "lease", json!(self.pick(&[0, 1, -4, LASTING_LEASE]))),
+            _ => ("LEASE", "lease", json!(self.pick(&[0, 1, -4, PERMANENT_LEASE]))),
         };
         let results = ["EQUAL", "NOT_EQUAL", "GREATER", "LESS"];
         let result = self.pick(if target == "LEASE" { &results[..2] } else { &results });

@@ -33,7 +33,7 @@ impl Events {
     /// Skips events until one with this name meets the condition.
     fn find(&mut self, wanted: &str, fits: impl Fn(&Value) -> bool) -> Value {
         wait_for(&format!("an event {wanted} fits"), || {
-            let (name, data) = self.next().expect("the stream goes on");
+            let (name, data) = self.next().expect("the stream continues");
             (name == wanted && fits(&data)).then_some(data)
         })
     }

@@ -115,7 +115,7 @@ fn two_operators_change_the_members_at_once() {
     for (i, operator) in [(others[0], first), (others[1], second)] {
         println!("{}", operator.err.trim_end());
         if operator.code != Some(0) {
-            assert!(operator.err.contains("Another change of the members"), "{operator:?}");
+            assert!(operator.err.contains("Another membership change"), "{operator:?}");
             cluster.repeat_kv_member(others[2], &["remove", cluster.name(i)]);
         }
     }

@@ -58,7 +58,7 @@ fn idle_clients_leave_enough_files_for_the_log() {
         let response = client.call(&Request::put(&target, &value)).expect("an answer");
         assert_eq!(response.status, 201, "{response:?}");
     }
-    assert_eq!(daemon.ended(), None);
+    assert_eq!(daemon.exit_status(), None);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
 /// `kv recover` adds this number to every revision.
-const REVISIONS_RAISED_BY: u64 = 1 << 32;
+const REVISION_OFFSET: u64 = 1 << 32;
 
 /// Runs `kv recover` on these directories and returns its exit code and output.
 fn recover(dirs: &[&Path], flags: &[&str]) -> KvOutput {
@@ -81,7 +81,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     cluster.start_node(0);
     cluster.daemon(0).wait_ready();
     check_keys(&cluster, 0);
-    assert_eq!(revision(ports[0], "49"), revision_before + REVISIONS_RAISED_BY);
+    assert_eq!(revision(ports[0], "49"), revision_before + REVISION_OFFSET);
     let condition = format!("If-Match: \"{revision_before}\"");
     let (headers, put) = ([condition.as_str()], Request::put("/kv/49", b"x"));
     assert_eq!(cluster.call(0, &put.with(&headers)).status, 412, "old revisions must not match");
@@ -134,11 +134,11 @@ fn the_directory_with_the_newest_log_is_the_best() {
     // Nothing is lost yet: two nodes still serve.
     let process = cluster.daemon(0).id().to_string();
     assert_refused(&recover(&[&dirs[0]], &["--yes"]), &["in use by process", &process]);
-    assert_refused(&recover(&[&dirs[2]], &["--yes"]), &["still runs", "127.0.0.1", "node"]);
+    assert_refused(&recover(&[&dirs[2]], &["--yes"]), &["is still running", "127.0.0.1", "node"]);
     let last = cluster.health(1).expect("node2 runs").commit_index;
     cluster.wait_health(0, "has the last value", |health| last <= health.applied_index);
     cluster.kill(1);
-    assert_refused(&recover(&[&dirs[2]], &[]), &["still runs", "node1"]);
+    assert_refused(&recover(&[&dirs[2]], &[]), &["is still running", "node1"]);
     cluster.kill(0);
 
     let to = cluster.sandbox.path("new");
@@ -192,7 +192,7 @@ fn a_removed_node_that_runs_is_no_reason_to_refuse() {
     cluster.wait_health(0, "has the removal", |health| last <= health.applied_index);
     let data = cluster.setup(0).data.clone();
     cluster.kill(0);
-    assert_refused(&recover(&[&data], &["--yes"]), &["node2", "still runs"]);
+    assert_refused(&recover(&[&data], &["--yes"]), &["node2", "is still running"]);
     cluster.kill(1);
     let recovered = recover(&[&data], &["--yes"]);
     assert_eq!(recovered.code, Some(0), "{recovered:?}");

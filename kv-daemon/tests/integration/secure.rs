@@ -282,7 +282,7 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
             flag.replace("/node.pem", "/client.pem").replace("/node-key.pem", "/client-key.pem");
     }
     cluster.start_node(leader);
-    cluster.daemon(next).wait_log("a valid certificate of the same authority");
+    cluster.daemon(next).wait_log("a valid certificate from the same authority");
     assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "no leader is found");
     cluster.setup(leader).flags = good_flags;
     cluster.kill(leader);

@@ -153,7 +153,7 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
     let (mut events, deadline) = (Vec::new(), tokio::time::Instant::now() + TIMEOUT);
     while events.len() < count {
         let next = tokio::time::timeout_at(deadline, watcher.next()).await;
-        match next.expect("the events arrive in time").expect("the watch goes on") {
+        match next.expect("the events arrive in time").expect("the watch continues") {
             Ok(event) => events.push(event),
             Err(Error::Unavailable(_)) => {}
             Err(error) => panic!("{error}"),
@@ -163,7 +163,7 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
 }
 
 /// The client reopens its watch again and again while nodes are killed. Each revision is one write
-/// here, so the revisions show whether an event is missing, duplicated or out of order.
+/// here, so the revisions show whether missing, duplicate or out-of-order event.
 #[test]
 fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, &[]);
@@ -197,7 +197,7 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
                 while round < reconnects || !kills_are_over.load(Ordering::Relaxed) {
                     round += 1;
                     for event in next_events(client, next, 1 + round % 5).await {
-                        assert_eq!(event.id, next, "an event is missing, doubled or out of order");
+                        assert_eq!(event.id, next, "missing, duplicate or out-of-order event");
                         next.revision += 1;
                     }
                 }

@@ -209,7 +209,7 @@ fn the_page_can_do_only_what_its_token_allows() {
     tab.click("dialog button", "Cancel");
 
     tab.click("nav a", "Keys");
-    tab.wait_text("p", "Only keys that begin with `app/`.");
+    tab.wait_text("p", "This token may use only keys that begin with `app/`.");
     tab.fill("[type=search]", "app/");
     tab.click(".row", "app/color");
     tab.fill("textarea", "red");

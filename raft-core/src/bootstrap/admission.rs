@@ -65,8 +65,8 @@ pub fn admit(
     let silent = silent_for(old);
     if silent < silent_min {
         return Err(format!(
-            "the member {} ({}) answered {} s ago: a new node needs another name and address, or takes \
-             its place when it has not answered for {} s",
+            "the member {} ({}) answered {} s ago: give the new node a different name and address, \
+             or wait: it replaces that member when it has not answered for {} s",
             other.name,
             other.address,
             silent.as_secs(),

@@ -21,8 +21,8 @@ pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
     if let Some(damaged) = &bootstrap.damaged {
         let reason = has_cluster.or_else(|| obstacle(bootstrap)).unwrap_or_else(|| {
             format!(
-                "no member that has its data answers at {}: start the others, or if a majority has lost \
-                 its data for good, see {}",
+                "no member that has its data answers at {}: start the other members, or, if a \
+                 majority has permanently lost its data, see {}",
                 addresses(bootstrap),
                 bootstrap.wording.recover
             )
@@ -94,8 +94,8 @@ fn no_cluster_to_join(bootstrap: &Bootstrap) -> Option<String> {
 fn different_protocol(bootstrap: &Bootstrap) -> Option<String> {
     let (_, other) = bootstrap.others().find(|(_, hello)| hello.protocol != PROTOCOL)?;
     Some(format!(
-        "{} runs version {} which speaks protocol {}, this node speaks {PROTOCOL}: run the same \
-         version on all nodes",
+        "{} runs version {}, which speaks protocol {}, but this node speaks {PROTOCOL}: run the \
+         same version on all nodes",
         other.identity, other.version, other.protocol
     ))
 }
@@ -121,7 +121,7 @@ fn duplicate_name(bootstrap: &Bootstrap) -> Option<String> {
     for identity in bootstrap.known().into_values() {
         if let Some(other) = by_name.insert(identity.name.clone(), identity.clone()) {
             return Some(format!(
-                "two nodes are called {}, at {} and at {}: start one of them with another {}",
+                "two nodes are called {}, at {} and at {}: start one of them with a different {}",
                 identity.name, other.address, identity.address, bootstrap.wording.name
             ));
         }
@@ -134,8 +134,8 @@ fn no_other_node(bootstrap: &Bootstrap) -> Option<String> {
     let peers = bootstrap.wording.peers;
     (all_answered && !bootstrap.peers.is_empty() && bootstrap.known().len() < 2).then(|| {
         format!(
-            "every address of {peers} ({}) is this node itself: name the other nodes, or leave \
-             {peers} out to form a cluster of one",
+            "every address of {peers} ({}) is this node itself: list the other nodes, or omit \
+             {peers} to form a cluster of one",
             addresses(bootstrap)
         )
     })
@@ -151,7 +151,7 @@ fn missing_answers(bootstrap: &Bootstrap) -> Option<String> {
         })
         .collect();
     (!silent.is_empty()).then(|| {
-        format!("the first start needs every node once: waiting for {}", silent.join(", "))
+        format!("all nodes must be running to form the cluster: waiting for {}", silent.join(", "))
     })
 }
 
@@ -190,7 +190,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
         }
     }
     Some(format!(
-        "the nodes were started with different sets: {}; start {}",
+        "the nodes were started with different sets of peers: {}; start {}",
         sets.join(", "),
         corrections.join(" and ")
     ))

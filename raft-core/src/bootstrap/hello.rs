@@ -84,10 +84,10 @@ impl Identity {
     /// Checks the lengths of name and address.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.name.is_empty() || NAME_BYTES_MAX < self.name.len() {
-            return Err(format!("a name of {} bytes", self.name.len()));
+            return Err(format!("invalid name length: {} bytes", self.name.len()));
         }
         if self.address.is_empty() || ADDRESS_BYTES_MAX < self.address.len() {
-            return Err(format!("an address of {} bytes", self.address.len()));
+            return Err(format!("invalid address length: {} bytes", self.address.len()));
         }
         Ok(())
     }

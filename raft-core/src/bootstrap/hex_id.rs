@@ -10,14 +10,14 @@ pub trait HexId: Copy {
     /// The id as an integer.
     fn bits(self) -> u64;
     /// The id with these bits.
-    fn of_bits(bits: u64) -> Self;
+    fn from_bits(bits: u64) -> Self;
 }
 
 impl HexId for NodeId {
     fn bits(self) -> u64 {
         self.0
     }
-    fn of_bits(bits: u64) -> NodeId {
+    fn from_bits(bits: u64) -> NodeId {
         NodeId(bits)
     }
 }
@@ -26,7 +26,7 @@ impl HexId for ClusterId {
     fn bits(self) -> u64 {
         self.0
     }
-    fn of_bits(bits: u64) -> ClusterId {
+    fn from_bits(bits: u64) -> ClusterId {
         ClusterId(bits)
     }
 }
@@ -52,7 +52,7 @@ where
 {
     let text = String::deserialize(from)?;
     let bits = parse(&text).ok_or_else(|| D::Error::custom("an id is 1 to 16 hex digits"))?;
-    Ok(T::of_bits(bits))
+    Ok(T::from_bits(bits))
 }
 
 /// Serializes an `Option<ClusterId>` as hex digits, for `#[serde(with = "hex_id::option")]`.

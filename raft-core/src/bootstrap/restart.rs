@@ -46,8 +46,9 @@ fn join_mismatch(join: &[PeerSpec], membership: &Membership, setting: &str) -> O
     }
     let given: Vec<String> = join.iter().map(PeerSpec::to_string).collect();
     Some(format!(
-        "{setting} names {}, but this node has the data of a cluster with the members {}, and continues with \
-         that: to join another cluster, stop it, delete its data directory, and start it again",
+        "{setting} names {}, but this node has the data of a cluster with the members {}, and \
+         stays in that cluster: to join another cluster, stop the node, delete its data directory, \
+         and start it again",
         given.join(","),
         listed(membership)
     ))
@@ -71,8 +72,8 @@ fn peers_mismatch(
     (!same).then(|| {
         let given: Vec<String> = peers.iter().map(PeerSpec::to_string).collect();
         format!(
-            "{setting} names {}, but the members of the cluster are {}: the node uses these, and \
-             {setting} only helps to find members that have moved",
+            "{setting} names {}, but the members of the cluster are {}: the node uses this member \
+             list, and {setting} only helps to find members that have moved",
             given.join(","),
             listed(membership)
         )

@@ -10,8 +10,8 @@
 //!
 //! Several members may lose their disks together. They must not form a new cluster beside the
 //! existing one. So a fresh node waits for a while before it agrees to form a cluster, which gives
-//! the members of its old cluster time to contact it ([`Bootstrap::called_by`]). A node whose data
-//! is damaged knows that it had a cluster, and never forms one
+//! the members of its old cluster time to contact it ([`Bootstrap::record_caller`]). A node whose
+//! data is damaged knows that it had a cluster, and never forms one
 //! ([`Bootstrap::replacing_damaged_dir`]).
 //!
 //! **At most one cluster can form.** A node decides only when every other member has confirmed its
@@ -238,7 +238,7 @@ impl Bootstrap {
         let Some(peer) = self.peers.iter_mut().find(is_asked) else { return };
         match answer {
             Ok(hello) => {
-                let pending = peer.pending.take().expect("the peer was found by its question");
+                let pending = peer.pending.take().expect("this peer has a pending request");
                 peer.answer = Some((pending.round, hello));
                 peer.failure = None;
             }
@@ -249,7 +249,7 @@ impl Bootstrap {
 
     /// Reports that `member`, which belongs to an existing cluster, has contacted this node and
     /// expects a member at this address. This means that this node was a member and lost its disk.
-    pub fn called_by(&mut self, now: Time, member: PeerSpec) {
+    pub fn record_caller(&mut self, now: Time, member: PeerSpec) {
         let is_new = self.peers.iter().all(|peer| peer.spec.address != member.address);
         if is_new && self.peers.len() < MEMBERS_MAX {
             self.peers.push(Peer::new(member));
@@ -292,7 +292,7 @@ impl Bootstrap {
     }
 
     /// Reports that the member from `member_to_ask` has not added this node, for the reason `why`.
-    pub fn not_admitted(&mut self, now: Time, why: String) {
+    pub fn record_refusal(&mut self, now: Time, why: String) {
         self.refusal = Some(why);
         self.refusals += 1;
         self.decide(now);

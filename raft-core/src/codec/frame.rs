@@ -18,8 +18,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    HEAD_BYTES_MAX, HEAD_BYTES_USUAL, PLAUSIBLE_MAX, append_value, decode_payload, decode_value,
-    encode_payload, validate_meta, validate_position,
+    HEAD_BYTES_MAX, HEAD_BYTES_TYPICAL, TERM_OR_INDEX_MAX, append_value, decode_payload,
+    decode_value, encode_payload, validate_meta, validate_position,
 };
 use crate::buffer;
 use crate::config::ENTRY_BYTES_LIMIT;
@@ -67,7 +67,7 @@ pub(super) fn encode_frame_without_large(
     let copied = |payload: &Bytes| payload.len() < large_min;
     let copied_bytes: usize = payloads.iter().filter(|it| copied(it)).map(Bytes::len).sum();
     let start = out.len();
-    out.reserve(PREFIX_BYTES + HEAD_LEN_BYTES + HEAD_BYTES_USUAL + copied_bytes);
+    out.reserve(PREFIX_BYTES + HEAD_LEN_BYTES + HEAD_BYTES_TYPICAL + copied_bytes);
     // Lengths and checksum are filled in at the end.
     out.put_bytes(0, PREFIX_BYTES + HEAD_LEN_BYTES);
     let head_len = append_value(&Head { cluster, from, to, term, id, body }, out);
@@ -135,7 +135,7 @@ impl FrameDecoder {
 fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
     let (computed, stored) = (frame_crc(frame, []), u32_of(&frame[4..PREFIX_BYTES]));
     if computed != stored {
-        let text = format!("a frame with CRC {stored:08x}, its bytes have {computed:08x}");
+        let text = format!("a frame with CRC {stored:08x}, but the computed CRC is {computed:08x}");
         return Err(Malformed::new(text));
     }
     let (head_len, rest) = frame[PREFIX_BYTES..].split_at(HEAD_LEN_BYTES);
@@ -148,10 +148,10 @@ fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
     let (head, payloads) = rest.split_at(head_len);
     let Head { cluster, from, to, term, id, body } = decode_value(head, "a head")?;
     if from == to {
-        return Err(Malformed::new(format!("a message of {from} to itself")));
+        return Err(Malformed::new(format!("a message from {from} to itself")));
     }
-    if PLAUSIBLE_MAX < term.0 {
-        return Err(Malformed::new(format!("a message of term {term}, which no cluster reaches")));
+    if TERM_OR_INDEX_MAX < term.0 {
+        return Err(Malformed::new(format!("a message with the implausibly high term {term}")));
     }
     let mut payloads = Payloads { rest: payloads };
     let body = join_body(body, term, &mut payloads)?;
@@ -276,7 +276,7 @@ fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<
         }
         HeadBody::VoteReply { granted } => Body::VoteReply { granted },
         HeadBody::Append { prev, commit, entries } => {
-            let prev = check_position("the entry before", prev, term)?;
+            let prev = check_position("the previous entry", prev, term)?;
             let entries = decode_entries(prev, entries, term, payloads)?;
             Body::Append { prev, entries, commit }
         }
@@ -299,7 +299,9 @@ fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<
             let data = payloads.take(data_length)?;
             if offset.checked_add(u64::from(data_length)).is_none_or(|end| meta.body_bytes < end) {
                 let body = meta.body_bytes;
-                let text = format!("a chunk of {data_length} at {offset} of a body of {body}");
+                let text = format!(
+                    "a chunk of {data_length} bytes at {offset} exceeds the {body}-byte snapshot"
+                );
                 return Err(Malformed::new(text));
             }
             Body::InstallSnapshot { meta, offset, data }
@@ -342,7 +344,8 @@ impl Payloads<'_> {
     /// Takes the next payload, copied into a buffer of its own.
     fn take(&mut self, length: u32) -> Result<Bytes, Malformed> {
         let (payload, rest) = self.rest.split_at_checked(length as usize).ok_or_else(|| {
-            let text = format!("a payload of {length} bytes where {} are left", self.rest.len());
+            let text =
+                format!("a payload of {length} bytes, but only {} are left", self.rest.len());
             Malformed::new(text)
         })?;
         self.rest = rest;

@@ -38,12 +38,12 @@ use crate::write::SnapshotMeta;
 pub const HEAD_BYTES_MAX: usize = 16 << 20;
 
 /// The capacity to reserve for a head. Most heads fit: a heartbeat's head has 68 bytes.
-const HEAD_BYTES_USUAL: usize = 128;
+const HEAD_BYTES_TYPICAL: usize = 128;
 
 /// The highest term that a message may have, and the highest index that an entry or a snapshot may
 /// have. Anything higher is refused as malformed, so that incrementing a term or an index never
 /// overflows. No cluster gets that far: it would take 292 years at one increment per nanosecond.
-const PLAUSIBLE_MAX: u64 = u64::MAX / 2;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX / 2;
 
 const KIND_NOOP: u8 = 1;
 const KIND_COMMAND: u8 = 2;
@@ -85,11 +85,11 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Bytes {
 /// The reverse of [`encode_snapshot_meta`]. Also checks that the index is above 0 and that the
 /// membership is valid.
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
-    validate_meta(decode_value(bytes, "a snapshot's meta")?)
+    validate_meta(decode_value(bytes, "snapshot metadata")?)
 }
 
 pub(crate) fn encode_value<T: Serialize>(value: &T) -> BytesMut {
-    let mut bytes = BytesMut::with_capacity(HEAD_BYTES_USUAL);
+    let mut bytes = BytesMut::with_capacity(HEAD_BYTES_TYPICAL);
     append_value(value, &mut bytes);
     bytes
 }
@@ -138,11 +138,13 @@ fn validate_meta(meta: SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
 /// Checks that the index is not implausibly high, and that index and term are either both 0 or both
 /// positive: indexes and terms of real entries start at 1.
 fn validate_position(what: &str, position: LogPosition) -> Result<LogPosition, Malformed> {
-    if PLAUSIBLE_MAX < position.index.0 {
-        return Err(Malformed::new(format!("{what} at {position}, which no log reaches")));
+    if TERM_OR_INDEX_MAX < position.index.0 {
+        return Err(Malformed::new(format!("{what} at {position}: the index is implausibly high")));
     }
     if (position.index == Index::ZERO) == (position.term == Term(0)) {
         return Ok(position);
     }
-    Err(Malformed::new(format!("{what} at {position}: index and term are 0 only together")))
+    Err(Malformed::new(format!(
+        "{what} at {position}: either both index and term must be 0, or neither"
+    )))
 }

@@ -26,7 +26,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> 
     match bincode::serde::decode_from_slice(bytes, CONFIG) {
         Ok((value, used)) if used == bytes.len() => Ok(value),
         Ok((_, used)) => {
-            Err(failed::<T>("decoded", &format!("{} bytes are left", bytes.len() - used)))
+            Err(failed::<T>("decoded", &format!("{} bytes are left over", bytes.len() - used)))
         }
         Err(error) => Err(failed::<T>("decoded", &error.to_string())),
     }

@@ -202,7 +202,7 @@ fn protocol_violation(
     let mut before = prev;
     for entry in entries {
         if entry.index() != before.index.next() || entry.term() < before.term {
-            return Some("its entries do not follow each other");
+            return Some("its entries are not consecutive");
         }
         before = entry.position;
     }

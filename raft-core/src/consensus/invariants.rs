@@ -78,7 +78,7 @@ pub fn check(raft: &Raft) {
 /// Panics if the step since `before` broke an invariant.
 pub fn check_change(before: &CoreState, raft: &Raft) {
     let after = CoreState::of(raft);
-    assert!(before.term <= after.term, "the term went back");
+    assert!(before.term <= after.term, "the term decreased");
     if before.term == after.term {
         assert!(before.vote.is_none() || before.vote == after.vote, "voted twice in a term");
         if before.role == RoleName::Leader && after.role == RoleName::Leader {
@@ -87,12 +87,12 @@ pub fn check_change(before: &CoreState, raft: &Raft) {
                 let now = after.progress.iter().find(|(other, _)| other == id);
                 assert!(
                     now.is_none_or(|(_, now)| matched <= now),
-                    "the match index of {id} went back"
+                    "the match index of {id} decreased"
                 );
             }
         }
     }
-    assert!(before.committed <= after.committed, "the commit index went back");
-    assert!(before.applied <= after.applied, "the applied index went back");
-    assert!(before.snapshot <= after.snapshot, "the snapshot went back");
+    assert!(before.committed <= after.committed, "the commit index decreased");
+    assert!(before.applied <= after.applied, "the applied index decreased");
+    assert!(before.snapshot <= after.snapshot, "the snapshot index decreased");
 }

@@ -273,7 +273,7 @@ impl Log {
     /// Records that everything up to `index` is committed. Returns whether that was not known
     /// before.
     pub(crate) fn commit(&mut self, index: Index) -> bool {
-        assert!(index <= self.last().index, "committed {index} of {}", self.last());
+        assert!(index <= self.last().index, "commit index {index} is beyond {}", self.last());
         let is_new = self.committed < index;
         self.committed = self.committed.max(index);
         is_new
@@ -293,16 +293,16 @@ impl Log {
     /// snapshot must be of our own state, and its file and its mark must be durable.
     pub(crate) fn compact(&mut self, snapshot: SnapshotMeta, retained_bytes: u64) {
         let at = snapshot.position.index;
-        assert!(self.snapshot.position.index < at, "snapshots go forward");
+        assert!(self.snapshot.position.index < at, "a new snapshot must have a higher index");
         assert!(at <= self.applied && at <= self.durable, "the snapshot is ahead of the log");
         assert!(self.holds(snapshot.position), "the snapshot's last entry is not in our log");
         self.memberships = self.memberships.split_off(&at.next());
         self.snapshot = snapshot;
-        self.keep_tail(retained_bytes);
+        self.trim_to_tail(retained_bytes);
     }
 
     /// Discards the entries at or below the snapshot, except for the last `bytes` of them.
-    pub(crate) fn keep_tail(&mut self, bytes: u64) {
+    pub(crate) fn trim_to_tail(&mut self, bytes: u64) {
         let at = self.snapshot.position.index;
         let Some(sum) = self.slot(at).map(|slot| slot.size_sum) else { return };
         let beyond = |slot: &LogSlot| {
@@ -359,11 +359,11 @@ impl Log {
         let (snapshot, last) = (self.snapshot.position.index, self.last().index);
         assert!(self.start.index <= snapshot, "the log starts above its snapshot");
         assert!(snapshot <= self.applied, "applied {} below snapshot {snapshot}", self.applied);
-        assert!(self.applied <= self.committed, "applied {} uncommitted", self.applied);
-        assert!(self.committed <= last, "committed {} of {last}", self.committed);
+        assert!(self.applied <= self.committed, "applied {} is not committed", self.applied);
+        assert!(self.committed <= last, "committed {} is beyond {last}", self.committed);
         assert!(snapshot <= self.durable, "durable {} below snapshot {snapshot}", self.durable);
         assert!(self.durable <= self.written, "durable {} was never written", self.durable);
-        assert!(self.written <= last, "written {} of {last}", self.written);
+        assert!(self.written <= last, "written {} is beyond {last}", self.written);
         assert!(self.slots.len() as u64 == last.0 - self.start.index.0, "the log has a gap");
     }
 

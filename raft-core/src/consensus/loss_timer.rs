@@ -50,7 +50,7 @@ impl Default for LossTimer {
 }
 
 impl LossTimer {
-    pub(crate) fn sent(&mut self, id: u64, bytes: u64, now: Time) {
+    pub(crate) fn record_sent(&mut self, id: u64, bytes: u64, now: Time) {
         if self.unanswered.len() == UNANSWERED_MAX
             && let Some(oldest) = self.unanswered.pop_front()
         {
@@ -63,7 +63,7 @@ impl LossTimer {
 
     /// Records the answer to message `id`; earlier messages are no longer in flight either. Returns
     /// when message `id` was sent, or `None` if it is no longer tracked.
-    pub(crate) fn answered(&mut self, id: u64, now: Time) -> Option<Time> {
+    pub(crate) fn record_answer(&mut self, id: u64, now: Time) -> Option<Time> {
         let newest = self.unanswered.binary_search_by_key(&id, |message| message.id).ok()?;
         self.bytes -= self.unanswered.range(..=newest).map(|message| message.bytes).sum::<u64>();
         let message = self.unanswered.drain(..=newest).next_back()?;
@@ -110,28 +110,28 @@ mod tests {
     #[test]
     fn a_slow_connection_gets_more_time_once_it_is_measured() {
         let mut timer = LossTimer::default();
-        timer.sent(1, MIB, at(0));
+        timer.record_sent(1, MIB, at(0));
         assert!(timer.is_overdue(TIMEOUT_MIN, at(300)), "20 MB/s are assumed");
         // The message is sent again, and both copies arrive: the connection carries 1 MiB/s.
-        timer.sent(2, MIB, at(300));
-        assert_eq!(timer.answered(1, at(1000)), Some(at(0)));
-        timer.sent(3, MIB, at(1000));
+        timer.record_sent(2, MIB, at(300));
+        assert_eq!(timer.record_answer(1, at(1000)), Some(at(0)));
+        timer.record_sent(3, MIB, at(1000));
         assert!(!timer.is_overdue(TIMEOUT_MIN, at(4000)), "an earlier copy is still in flight");
-        assert_eq!(timer.answered(3, at(3000)), Some(at(1000)), "also covers message 2");
-        assert_eq!(timer.answered(2, at(3000)), None, "late");
+        assert_eq!(timer.record_answer(3, at(3000)), Some(at(1000)), "also covers message 2");
+        assert_eq!(timer.record_answer(2, at(3000)), None, "late");
         assert!(timer.is_overdue(TIMEOUT_MIN, at(3000)), "nothing is under way");
     }
 
     #[test]
     fn a_connection_that_becomes_fast_again_is_believed_step_by_step() {
         let mut timer = LossTimer::default();
-        timer.sent(1, MIB, at(0));
-        timer.answered(1, at(2000));
+        timer.record_sent(1, MIB, at(0));
+        timer.record_answer(1, at(2000));
         let mut timeouts = Vec::new();
         for id in 2..20 {
-            timer.sent(id, MIB, at(3000));
+            timer.record_sent(id, MIB, at(3000));
             timeouts.push(timer.timeout(TIMEOUT_MIN));
-            timer.answered(id, at(3001));
+            timer.record_answer(id, at(3001));
         }
         assert!(timeouts.is_sorted_by(|earlier, later| later < earlier), "{timeouts:?}");
         assert!(timeouts[17] < TIMEOUT_MIN * 2, "{timeouts:?}");

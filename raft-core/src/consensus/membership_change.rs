@@ -66,7 +66,7 @@ impl Progress {
 
 impl Leader {
     /// Whether the member `id` is this node, or has answered us recently (see `in_touch`).
-    fn reaches(&self, common: &Common, id: NodeId) -> bool {
+    fn can_reach(&self, common: &Common, id: NodeId) -> bool {
         let in_touch = |progress: &Progress| progress.in_touch(common);
         id == common.config.id || self.progress.get(&id).is_some_and(in_touch)
     }
@@ -84,7 +84,7 @@ impl Leader {
 
     /// The next set of voters: adds the learners that have caught up and are meant to vote, and
     /// removes the voters that those learners replace.
-    fn voters_with_learners(&mut self, common: &Common) -> BTreeSet<NodeId> {
+    fn next_voters(&mut self, common: &Common) -> BTreeSet<NodeId> {
         let (now, committed) = (common.now, common.log.committed());
         let timeout = common.config.election_timeout_min;
         let membership = common.membership();
@@ -116,7 +116,7 @@ impl Leader {
         voters: &BTreeSet<NodeId>,
     ) -> Result<(), MembershipRefusal> {
         let (voters_count, needed) = (voters.len(), voters.len() / 2 + 1);
-        let reached = voters.iter().filter(|id| self.reaches(common, **id)).count();
+        let reached = voters.iter().filter(|id| self.can_reach(common, **id)).count();
         match needed <= reached {
             true => Ok(()),
             false => Err(MembershipRefusal::NoQuorum { voters: voters_count, needed, reached }),
@@ -153,7 +153,7 @@ impl Raft {
                 });
             }
             if let LearnerGoal::Replacement(old) = goal
-                && leader.reaches(common, *old)
+                && leader.can_reach(common, *old)
             {
                 return Err(MembershipRefusal::InUse { by: *old });
             }
@@ -162,7 +162,7 @@ impl Raft {
             // When the last voter is removed, the learners that have caught up take its place, so
             // that a single-node cluster can move to another machine.
             MembershipChange::Remove(id) if current.voters().iter().eq([id]) => {
-                let mut voters = leader.voters_with_learners(common);
+                let mut voters = leader.next_voters(common);
                 voters.remove(id);
                 if voters.is_empty() {
                     return Err(MembershipRefusal::LastVoter);
@@ -210,14 +210,14 @@ impl Raft {
         // If a voter that was to be replaced is reachable again, it keeps its place, its name and
         // its address, and the learner that was to replace it is removed.
         let unneeded = membership.learners().iter().find_map(|(id, goal)| match goal {
-            LearnerGoal::Replacement(old) if leader.reaches(common, *old) => Some(*id),
+            LearnerGoal::Replacement(old) if leader.can_reach(common, *old) => Some(*id),
             _ => None,
         });
         if let Some(id) = unneeded {
             common.append_membership(membership.without_learner(id));
             return;
         }
-        let voters = leader.voters_with_learners(common);
+        let voters = leader.next_voters(common);
         // A cluster of two stops when either node fails, so it is less reliable than a single node.
         // A single voter therefore waits for two learners.
         let is_pair = membership.voters().len() == 1 && voters.len() == 2;

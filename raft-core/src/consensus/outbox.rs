@@ -2,8 +2,8 @@
 //! that may be sent, and votes that wait until they are synced.
 //!
 //! Only votes wait here. Everything else that promises durability, such as an acknowledgement, is
-//! created only after the sync; see `Raft::persisted`. A withheld vote belongs to the term in which
-//! it was granted, and is dropped when the term changes.
+//! created only after the sync; see `Raft::handle_persisted`. A withheld vote belongs to the term
+//! in which it was granted, and is dropped when the term changes.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -130,8 +130,8 @@ impl Progress {
     }
 
     /// Records that the append `id` was sent, with entries up to `last`.
-    pub(crate) fn sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
-        self.timer.sent(id, bytes, now);
+    pub(crate) fn record_sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
+        self.timer.record_sent(id, bytes, now);
         self.inflight.push_back((last, bytes));
         self.inflight_bytes += bytes;
         if self.state == ProgressState::Replicate {
@@ -141,7 +141,7 @@ impl Progress {
 
     /// Records that the follower answered a heartbeat. Returns whether the follower had been silent
     /// for `timeout` before; if so, the messages sent during that silence count as lost.
-    pub(crate) fn heard(&mut self, now: Time, timeout: Duration) -> bool {
+    pub(crate) fn record_heartbeat_reply(&mut self, now: Time, timeout: Duration) -> bool {
         let was_silent = !self.answered_within(now, timeout);
         self.has_answered = true;
         self.contact = now;
@@ -150,8 +150,8 @@ impl Progress {
 
     /// Records that the follower answered the append or snapshot chunk `id`. An answer that took
     /// `timeout` or longer does not count as contact.
-    pub(crate) fn answered(&mut self, id: u64, now: Time, timeout: Duration) {
-        if let Some(sent_at) = self.timer.answered(id, now)
+    pub(crate) fn record_answer(&mut self, id: u64, now: Time, timeout: Duration) {
+        if let Some(sent_at) = self.timer.record_answer(id, now)
             && now < sent_at + timeout
         {
             self.contact = now;
@@ -239,6 +239,6 @@ impl Progress {
         let inflight = self.inflight.len();
         assert!(inflight <= inflight_max, "{inflight} in flight in {}", self.state_name());
         let sum: u64 = self.inflight.iter().map(|(_, bytes)| bytes).sum();
-        assert!(self.inflight_bytes == sum, "in flight {} of {sum}", self.inflight_bytes);
+        assert!(self.inflight_bytes == sum, "in flight {}, expected {sum}", self.inflight_bytes);
     }
 }

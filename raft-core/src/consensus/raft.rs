@@ -96,7 +96,7 @@ impl Raft {
             recovered.log_start,
             recovered.entries,
         );
-        log.keep_tail(config.retained_bytes_min);
+        log.trim_to_tail(config.retained_bytes_min);
         let mut common = Common {
             now,
             hard_state: recovered.hard_state,
@@ -130,11 +130,11 @@ impl Raft {
             Event::Receive(message) => self.receive(message),
             Event::Propose { id, command } => self.propose(id, command),
             Event::Read { id } => self.read(id),
-            Event::Persisted(id) => self.persisted(id),
-            Event::InstallFailed(position) => self.install_failed(position),
-            Event::NoSpaceForSnapshot(position) => self.no_space_for_snapshot(position),
-            Event::Restored(position) => self.restored(position),
-            Event::SnapshotWritten(meta) => self.snapshot_written(meta),
+            Event::Persisted(id) => self.handle_persisted(id),
+            Event::InstallFailed(position) => self.handle_install_failed(position),
+            Event::NoSpaceForSnapshot(position) => self.handle_no_space(position),
+            Event::Restored(position) => self.handle_restored(position),
+            Event::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
             Event::Chunk { request, data } => self.send_chunk(request, data),
             Event::PeerDown(peer) => self.peer_down(peer),
             Event::Transfer { to } => self.transfer_on_request(to),
@@ -423,7 +423,7 @@ impl Raft {
             Role::Follower(Follower { leader: Some(_), .. }) => {}
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 if !is_new {
-                    return Err("it is an old message of a leader that fell silent");
+                    return Err("it is an old message from a leader that went silent");
                 }
                 self.become_follower(self.common.hard_state.term, Some(from), "it leads");
             }
@@ -496,11 +496,11 @@ impl Raft {
 
     /// Handles the sync of write `id` and all earlier writes: does everything that was waiting for
     /// them.
-    fn persisted(&mut self, id: WriteId) {
+    fn handle_persisted(&mut self, id: WriteId) {
         let durable = self.common.out.mark_persisted(id);
         // Entries that were truncated since then are already excluded; see Outbox::invalidate_from.
         self.common.log.set_durable(durable);
-        self.snapshot_persisted();
+        self.handle_snapshot_persisted();
         match &self.role {
             Role::Follower(_) => self.acknowledge(),
             Role::PreCandidate(_) => {}

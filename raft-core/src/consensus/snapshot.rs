@@ -106,7 +106,7 @@ impl SnapshotTransfer {
         self.copies = 0;
     }
 
-    fn sent(&mut self, id: u64, now: Time) {
+    fn record_sent(&mut self, id: u64, now: Time) {
         self.stage = ChunkStage::Sent { at: now };
         if self.copies == 0 {
             self.first_copy = id;
@@ -118,7 +118,7 @@ impl SnapshotTransfer {
 impl Progress {
     /// Sends a chunk again if it was not answered in time (pitfall 41 in `docs/raft.md`). The delay
     /// between retries grows, because the follower's disk may hang. A silent follower gets no
-    /// retries until it answers a heartbeat; see [`Progress::heard`].
+    /// retries until it answers a heartbeat; see [`Progress::record_heartbeat_reply`].
     pub(crate) fn retry_snapshot(&mut self, now: Time, timeout_min: Duration) {
         let answers = self.answered_within(now, timeout_min);
         if let ProgressState::Snapshot(sending) = &mut self.state
@@ -197,7 +197,7 @@ impl Raft {
     }
 
     /// Called when the file of our own snapshot is durable. Writes the snapshot's mark to the log.
-    pub(crate) fn snapshot_written(&mut self, meta: SnapshotMeta) {
+    pub(crate) fn handle_snapshot_written(&mut self, meta: SnapshotMeta) {
         let Common { log, out, snapshots, .. } = &mut self.common;
         let at = meta.position;
         if at.index <= log.snapshot().position.index || !log.holds(at) || snapshots.installing() {
@@ -210,7 +210,7 @@ impl Raft {
     }
 
     /// Handles what a sync has made durable: marks of snapshots, or an installed snapshot.
-    pub(crate) fn snapshot_persisted(&mut self) {
+    pub(crate) fn handle_snapshot_persisted(&mut self) {
         let common = &mut self.common;
         let persisted = common.out.persisted();
         while let Some((write, _)) = common.snapshots.marking.first()
@@ -265,7 +265,7 @@ impl Raft {
 
     /// Called when the received snapshot does not match the leader's metadata. Asks the leader to
     /// send the snapshot again.
-    pub(crate) fn install_failed(&mut self, position: LogPosition) {
+    pub(crate) fn handle_install_failed(&mut self, position: LogPosition) {
         if let Some(IncomingSnapshot { unsynced: Some(last_chunk), .. }) =
             self.stop_receiving(position)
         {
@@ -278,7 +278,7 @@ impl Raft {
 
     /// Called when the disk has no room for the incoming snapshot. The leader gets no answer, so it
     /// sends the chunk again later.
-    pub(crate) fn no_space_for_snapshot(&mut self, position: LogPosition) {
+    pub(crate) fn handle_no_space(&mut self, position: LogPosition) {
         if self.stop_receiving(position).is_some() {
             self.common.snapshots.no_space_until = self.common.now + NO_SPACE_PAUSE;
             self.common.note_important(|_| {
@@ -293,7 +293,7 @@ impl Raft {
     }
 
     /// Records that the state machine has been restored from the snapshot.
-    pub(crate) fn restored(&mut self, position: LogPosition) {
+    pub(crate) fn handle_restored(&mut self, position: LogPosition) {
         let snapshots = &mut self.common.snapshots;
         if snapshots.restoring == Some(position) {
             snapshots.restoring = None;
@@ -392,14 +392,14 @@ impl Raft {
                     format!("-> {to} snapshot {} at {offset}..{}", meta.position, offset + bytes)
                 });
                 let id = common.request(to, Body::InstallSnapshot { meta, offset, data });
-                sending.sent(id, common.now);
-                progress.timer.sent(id, bytes, common.now);
+                sending.record_sent(id, common.now);
+                progress.timer.record_sent(id, bytes, common.now);
             }
             None if common.log.snapshot().position == meta.position => {
                 // Our newest snapshot cannot be read, so a new snapshot is due. Wait as if the
                 // chunk had been lost, instead of reading it again and again.
                 common.snapshots.unreadable = Some(meta.position);
-                sending.sent(common.message_id, common.now);
+                sending.record_sent(common.message_id, common.now);
                 common.note_important(|_| {
                     format!("snapshot {} cannot be read -> {to} has to wait", meta.position)
                 });
@@ -428,7 +428,7 @@ impl Raft {
     ) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
-        progress.answered(id, common.now, common.config.election_timeout_min);
+        progress.record_answer(id, common.now, common.config.election_timeout_min);
         match next_offset {
             None => self.record_match(from, position.index),
             Some(next) => {

@@ -85,7 +85,7 @@ impl BatchWindow {
     /// least three quarters of the answered clients have sent another request. A threshold of one
     /// half would be too low: an open loop reaches it too, because every round brings as many
     /// requests as the previous one.
-    pub(crate) fn admitted(&mut self, now: Time, count: usize) {
+    pub(crate) fn record_admitted(&mut self, now: Time, count: usize) {
         if count == 0 {
             return;
         }
@@ -102,7 +102,7 @@ impl BatchWindow {
     }
 
     /// Records that `count` requests were answered while `held_back` others were waiting.
-    pub(crate) fn answered(&mut self, now: Time, count: usize, held_back: usize) {
+    pub(crate) fn record_answered(&mut self, now: Time, count: usize, held_back: usize) {
         let round = now.since(self.admitted_at);
         self.round = (self.round * 3 + round) / 4;
         if let Some(expected) = &mut self.expected {
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn requests_wait_for_the_batch_on_its_way_but_not_for_ever() {
         let mut window = BatchWindow::default();
-        window.admitted(at(5000), 1);
+        window.record_admitted(at(5000), 1);
         let wait = Some(BatchWait { enough: usize::MAX, until: at(6000) });
         assert_eq!(window.wait(at(5100), true), wait);
         assert_eq!(window.wait(at(6000), true), None);
@@ -143,10 +143,10 @@ mod tests {
         let until_after = |window: &mut BatchWindow, round: u64| {
             for number in 1..=50 {
                 let begin = 1_000_000 * number;
-                window.admitted(at(begin), 1);
-                window.answered(at(begin + round), 1, 0);
+                window.record_admitted(at(begin), 1);
+                window.record_answered(at(begin + round), 1, 0);
             }
-            window.admitted(at(60_000_000), 1);
+            window.record_admitted(at(60_000_000), 1);
             window.wait(at(60_000_000), true).map(|wait| wait.until.since(at(60_000_000)))
         };
         let until = until_after(&mut window, 3000).expect("a batch is under way");
@@ -157,12 +157,12 @@ mod tests {
     #[test]
     fn answered_clients_are_waited_for_at_most_two_rounds() {
         let mut window = BatchWindow::default();
-        window.admitted(at(5000), 30);
-        window.answered(at(5400), 30, 4);
+        window.record_admitted(at(5000), 30);
+        window.record_answered(at(5400), 30, 4);
         assert_eq!(window.wait(at(5400), false), Some(BatchWait { enough: 34, until: at(6200) }));
         assert_eq!(window.wait(at(6200), false), None);
-        window.admitted(at(5700), 34);
-        window.answered(at(9000), 34, 0);
+        window.record_admitted(at(5700), 34);
+        window.record_answered(at(9000), 34, 0);
         let until = window.wait(at(9000), false).map(|wait| wait.until);
         assert_eq!(until, Some(at(11_000)), "one slow round makes nobody wait longer");
     }
@@ -170,8 +170,8 @@ mod tests {
     #[test]
     fn the_next_request_of_a_single_client_is_admitted_at_once() {
         let mut window = BatchWindow::default();
-        window.admitted(at(5000), 1);
-        window.answered(at(5400), 1, 0);
+        window.record_admitted(at(5000), 1);
+        window.record_answered(at(5400), 1, 0);
         assert_eq!(window.wait(at(5400), false), None);
     }
 
@@ -180,8 +180,8 @@ mod tests {
     fn waits(back: usize) -> usize {
         let mut window = BatchWindow::default();
         let waits = (1..=1000).filter(|round| {
-            window.admitted(at(1000 * round), 20 + back);
-            window.answered(at(1000 * round + 400), 20, 20);
+            window.record_admitted(at(1000 * round), 20 + back);
+            window.record_answered(at(1000 * round + 400), 20, 20);
             window.wait(at(1000 * round + 400), false).is_some()
         });
         waits.count()

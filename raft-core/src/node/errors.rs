@@ -14,9 +14,9 @@ use crate::types::ClusterId;
 
 const STOPPED: &str = "the node has stopped or failed; `status().failed` says why";
 const BUSY: &str = "too many requests are in progress; try again in a moment";
-const NOT_LEADER: &str = "this node does not lead; ask the leader, which `status()` names";
+const NOT_LEADER: &str = "this node is not the leader; ask the leader, which `status()` names";
 const NO_MAJORITY: &str =
-    "check that a majority of the members runs, and that this node reaches them";
+    "check that a majority of the members is running, and that this node can reach them";
 
 /// Why a node did not start. `Debug` prints the same advice as `Display`, because Rust prints the
 /// `Debug` form when `main` returns an error.
@@ -87,13 +87,14 @@ impl fmt::Display for OpenError {
             // Reword these three storage errors: their own texts name the flags of kv-daemon.
             OpenError::Storage(error @ StorageError::Damage { .. }) => write!(
                 f,
-                "{}. Nothing was changed. If a majority of the members has its data, move this \
-                 directory away and start the node again: it gets the data from them",
+                "{}. Nothing was changed. If a majority of the members still has its data, move \
+                 this directory away and restart the node: it will get the data from them",
                 error.without_advice()
             ),
             OpenError::Storage(StorageError::Locked { file, holder }) => write!(
                 f,
-                "the data directory is in use: {file} is held by {holder}. Each node needs its own"
+                "the data directory is in use: {file} is held by {holder}. Each node needs its own \
+                 directory"
             ),
             OpenError::Storage(StorageError::WrongName { file, wanted, found }) => write!(
                 f,
@@ -117,7 +118,7 @@ impl fmt::Display for OpenError {
             OpenError::Config(fault) => write!(f, "the settings are invalid: {fault}"),
             OpenError::Transport(error) => write!(f, "the transport cannot listen: {error}"),
             OpenError::Thread(error) => write!(f, "a thread could not be started: {error}"),
-            OpenError::Failed(failure) => write!(f, "the node failed during its start: {failure}"),
+            OpenError::Failed(failure) => write!(f, "the node failed during startup: {failure}"),
         }
     }
 }
@@ -172,12 +173,12 @@ impl fmt::Display for ProposalRefusal {
             }
             ProposalRefusal::TooLarge { bytes, bytes_max } => write!(
                 f,
-                "it has {bytes} bytes, and {bytes_max} are allowed; split it, or raise \
+                "it has {bytes} bytes, but only {bytes_max} are allowed; split it, or raise \
                  `Config::entry_bytes_max`"
             ),
             ProposalRefusal::Busy => f.write_str(BUSY),
-            ProposalRefusal::NoSpace => f.write_str("the leader's disk is full; make room on it"),
-            ProposalRefusal::Deadline => write!(f, "no leader took it in time; {NO_MAJORITY}"),
+            ProposalRefusal::NoSpace => f.write_str("the leader's disk is full; free some space"),
+            ProposalRefusal::Deadline => write!(f, "no leader accepted it in time; {NO_MAJORITY}"),
             ProposalRefusal::Stopped => f.write_str(STOPPED),
         }
     }
@@ -212,10 +213,10 @@ impl fmt::Display for MembershipRefusal {
         match self {
             MembershipRefusal::NotLeader { .. } => f.write_str(NOT_LEADER),
             MembershipRefusal::NotReady => {
-                f.write_str("the leader is new, or hands over; try again in a moment")
+                f.write_str("the leader is new or is transferring leadership; try again shortly")
             }
             MembershipRefusal::InProgress { since } => {
-                write!(f, "another change is in progress since entry {since}; try again after it")
+                write!(f, "another change (entry {since}) is in progress; wait for it to finish")
             }
             MembershipRefusal::NoSuchMember { id } => write!(f, "{id} is not a member"),
             MembershipRefusal::InUse { by } => {
@@ -254,9 +255,9 @@ impl fmt::Display for TransferFailure {
             TransferFailure::NotLeader => NOT_LEADER,
             TransferFailure::NoSuchVoter => "only another voter can take over leadership",
             TransferFailure::TimedOut => {
-                "the other node did not take over in time; check that it runs"
+                "the other node did not take over in time; check that it is running"
             }
-            TransferFailure::InProgress => "another transfer is in progress; wait for its end",
+            TransferFailure::InProgress => "another transfer is in progress; wait for it to finish",
             TransferFailure::Stopped => STOPPED,
         })
     }

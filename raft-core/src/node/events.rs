@@ -177,7 +177,7 @@ impl<E: Clone> Listeners<E> {
     }
 
     pub(crate) fn notify(&self, event: &E) {
-        lock(&self.list).change_all(|events| {
+        lock(&self.list).update_queues(|events| {
             if events.waiting.len() == QUEUED_MAX {
                 events.waiting.pop_front();
                 events.missed += 1;
@@ -190,13 +190,13 @@ impl<E: Clone> Listeners<E> {
     pub(crate) fn close(&self) {
         let mut all = lock(&self.list);
         all.closed = true;
-        all.change_all(|events| events.closed = true);
+        all.update_queues(|events| events.closed = true);
     }
 }
 
 impl<E> ListenerList<E> {
     /// Changes the queue of every listener and wakes those that wait. Removes dropped listeners.
-    fn change_all(&mut self, change: impl Fn(&mut EventQueue<E>)) {
+    fn update_queues(&mut self, change: impl Fn(&mut EventQueue<E>)) {
         self.queues.retain(|queue| {
             let Some(queue) = queue.upgrade() else { return false };
             let mut events = lock(&queue.events);

@@ -105,7 +105,7 @@ impl Counters {
     /// Counts one synced batch; `writes` is the number of write requests in it. If `bytes` is 0,
     /// nothing is counted: the batch contained only snapshot chunks, so the log was neither written
     /// nor synced.
-    pub(crate) fn synced(&self, took: Duration, writes: u64, bytes: u64) {
+    pub(crate) fn count_sync(&self, took: Duration, writes: u64, bytes: u64) {
         if bytes == 0 {
             return;
         }
@@ -117,7 +117,7 @@ impl Counters {
         self.written_bytes.add(bytes);
     }
 
-    pub(crate) fn ended<R>(&self, outcome: &Outcome<R>) {
+    pub(crate) fn count_outcome<R>(&self, outcome: &Outcome<R>) {
         let counter = match outcome {
             Outcome::Applied { .. } => &self.proposals_applied,
             Outcome::Refused(
@@ -158,10 +158,10 @@ mod tests {
     fn a_sync_falls_into_the_first_bucket_that_holds_it() {
         let counters = Counters::default();
         for micros in [1, 250, 251, 6_000_000] {
-            counters.synced(Duration::from_micros(micros), 2, 10);
+            counters.count_sync(Duration::from_micros(micros), 2, 10);
         }
         // Only a chunk of a snapshot was written.
-        counters.synced(Duration::ZERO, 1, 0);
+        counters.count_sync(Duration::ZERO, 1, 0);
         let read = counters.read();
         assert_eq!((read.syncs, read.writes, read.written_bytes), (4, 8, 40));
         assert_eq!(read.sync_buckets[..2], [2, 1]);

@@ -58,7 +58,7 @@ impl NodeOptions {
         let refuse = |why: &str| Err(OpenError::Config(why.to_owned()));
         if ![NodeId(0), id].contains(&self.config.id) {
             return refuse(
-                "leave `config.id` at 0: a node has the random id of its data directory",
+                "leave `config.id` at 0: a node uses the random id stored in its data directory",
             );
         }
         if let Some(fault) = self.config.first_error() {
@@ -66,7 +66,9 @@ impl NodeOptions {
         }
         let InboxLimits { messages_max, proposals_max, reads_max, .. } = self.inbox;
         if [messages_max, proposals_max, reads_max, self.waiting_max].contains(&0) {
-            return refuse("`waiting_max` and the counts of `inbox` must be larger than zero");
+            return refuse(
+                "`waiting_max` and the count limits in `inbox` must be larger than zero",
+            );
         }
         if self.request_timeout.is_zero() {
             return refuse("`request_timeout` must be longer than zero");
@@ -82,6 +84,7 @@ pub(super) fn check_storage(options: &StorageOptions) -> Result<(), OpenError> {
         return Ok(());
     }
     Err(OpenError::Config(format!(
-        "segments of {first} to {max} bytes: both must be multiples of 4096, in this order, and at least 16 KiB"
+        "invalid segment sizes (first {first}, maximum {max} bytes): both must be multiples of \
+         4096 and at least 16 KiB, and the first must not exceed the maximum"
     )))
 }

@@ -174,7 +174,7 @@ pub fn form_with_state<S: StateMachine>(
 ) -> Result<ClusterId, OpenError> {
     check_can_form(dir, alone, options)?;
     if alone.members().len() != 1 {
-        return Err(OpenError::Config(format!("{alone} has more members than this node")));
+        return Err(OpenError::Config(format!("{alone} contains members other than this node")));
     }
     let meta = dir.meta().clone();
     let cluster = cluster_id_of(alone);
@@ -201,7 +201,7 @@ fn write_state(
     mut pieces: Box<dyn SnapshotSource>,
     options: &StorageOptions,
 ) -> Result<(), StorageError> {
-    let cluster = meta.cluster.expect("the node of a state belongs to a cluster");
+    let cluster = meta.cluster.expect("the caller has set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
     let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.writer(last, membership)?;
     while let Some(piece) = pieces.next_piece() {

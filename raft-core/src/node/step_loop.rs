@@ -65,7 +65,8 @@ impl<S: StateMachine> NodeShared<S> {
             // If another thread holds the writer, its batch may not include our writes, so wake the
             // WAL thread to write them next.
             let writer = self.wal_writer.try_lock().ok();
-            let Some(mut writer) = writer.filter(|it| it.as_ref().is_none_or(WalWriter::is_quick))
+            let Some(mut writer) =
+                writer.filter(|it| it.as_ref().is_none_or(WalWriter::syncs_quickly))
             else {
                 return self.wal.wake();
             };

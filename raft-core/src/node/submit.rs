@@ -36,10 +36,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const RECENT_REPLIES_MAX: usize = 1 << 16;
 
 /// The answer to a batch: the position of each command, or why the leader refused it.
-pub(crate) type Placement = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
+pub(crate) type BatchAnswer = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
 
 /// Sends a batch to another node, and waits for the answer.
-type Forward = Box<dyn Fn(NodeId, Vec<Bytes>) -> Placement + Send + Sync>;
+type Forward = Box<dyn Fn(NodeId, Vec<Bytes>) -> BatchAnswer + Send + Sync>;
 
 /// The submitted commands of a node that have no result yet.
 pub(crate) struct Submissions<R> {
@@ -106,8 +106,8 @@ fn send_batch<S: StateMachine>(node: &Handle<S>) -> bool {
         return true;
     }
     let commands: Vec<Bytes> = batch.iter().map(|it| it.command.clone()).collect();
-    let placement = match submissions.forward.get() {
-        _ if leader == node.id() => node.place(commands),
+    let answer = match submissions.forward.get() {
+        _ if leader == node.id() => node.append_commands(commands),
         Some(forward) => forward(leader, commands),
         None => {
             let refused =
@@ -116,7 +116,7 @@ fn send_batch<S: StateMachine>(node: &Handle<S>) -> bool {
             return true;
         }
     };
-    submissions.change(|state| state.placed(batch, placement))
+    submissions.change(|state| state.handle_answer(batch, answer))
 }
 
 impl<R> Submissions<R> {
@@ -160,14 +160,14 @@ impl<R> Submissions<R> {
     /// Handles the replies of one pass (one round of processing the node's events). `applied` is
     /// the last applied entry, if the state is usable. `skipped` is the last index of a snapshot
     /// that replaces the state, if there is such a snapshot.
-    pub(super) fn applied(
+    pub(super) fn record_applied(
         &self,
         replies: Replies<R>,
         applied: Option<LogPosition>,
         skipped: Option<Index>,
     ) {
         self.change(|state| {
-            replies.rest().for_each(|(at, reply)| state.replied(at, reply));
+            replies.rest().for_each(|(at, reply)| state.record_reply(at, reply));
             state.applied = applied.unwrap_or(state.applied);
             state.skipped = state.skipped.max(skipped.unwrap_or_default());
             state.settle();
@@ -220,9 +220,9 @@ impl<R> State<R> {
     }
 
     /// Handles the answer to a batch. Returns `false` if something has to be tried again.
-    fn placed(&mut self, batch: Vec<Pending<R>>, placement: Placement) -> bool {
-        let placed = match placement {
-            Ok(placed) => placed,
+    fn handle_answer(&mut self, batch: Vec<Pending<R>>, answer: BatchAnswer) -> bool {
+        let positions = match answer {
+            Ok(positions) => positions,
             Err(RequestError::NotSent(_)) => {
                 vec![Err(ProposalRefusal::NotLeader { leader: None }); batch.len()]
             }
@@ -232,18 +232,18 @@ impl<R> State<R> {
                 return false;
             }
         };
-        assert_eq!(placed.len(), batch.len(), "each command of a batch has an answer");
+        assert_eq!(positions.len(), batch.len(), "each command of a batch has an answer");
         let mut recent = self.recent.take().unwrap_or_default();
         let mut is_done = true;
         // Backwards, so that refused commands return to the front of the queue in their order.
-        for (mut pending, placed) in batch.into_iter().zip(placed).rev() {
-            match placed {
+        for (mut pending, position) in batch.into_iter().zip(positions).rev() {
+            match position {
                 Ok(at) => match recent.remove(&at) {
                     Some(reply) => self.finish(pending, Ok((at, reply))),
                     None => {
                         pending.submitter.set_stage(Stage::Appended(at));
                         if let Some(other) = self.appended.insert(at, pending) {
-                            self.give_up(other, "the leader named its position twice");
+                            self.give_up(other, "the leader gave its position to two commands");
                         }
                     }
                 },
@@ -267,7 +267,7 @@ impl<R> State<R> {
         batch.into_iter().for_each(|pending| self.finish(pending, Err(error.clone())));
     }
 
-    fn replied(&mut self, at: LogPosition, reply: R) {
+    fn record_reply(&mut self, at: LogPosition, reply: R) {
         if let Some(pending) = self.appended.remove(&at) {
             return self.finish(pending, Ok((at, reply)));
         }
@@ -287,7 +287,7 @@ impl<R> State<R> {
         while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
             let (at, pending) = first.remove_entry();
             if at.index <= self.skipped || at.term == self.applied.term {
-                self.give_up(pending, "this node fell behind, and has not seen the entry itself");
+                self.give_up(pending, "this node fell behind and never saw the entry");
             } else {
                 self.queue_again(pending);
             }
@@ -365,14 +365,14 @@ mod tests {
     /// A command that the leader has appended as `5@2`.
     fn appended() -> (Submissions<u8>, Submission<u8>) {
         let (all, submission, batch) = sent();
-        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert_eq!(submission.wait_until_appended(), Some(at(5, 2)));
         (all, submission)
     }
 
     fn apply(all: &Submissions<u8>, at: LogPosition, reply: u8) {
         all.change(|state| {
-            state.replied(at, reply);
+            state.record_reply(at, reply);
             state.applied = at;
             state.settle();
         });
@@ -390,7 +390,7 @@ mod tests {
     fn an_entry_may_be_applied_before_the_leader_has_answered() {
         let (all, submission, batch) = sent();
         (4..=6).for_each(|index| apply(&all, at(index, 2), index as u8));
-        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert_eq!(submission.stage(), Stage::Applied(at(5, 2)));
         assert_eq!(result(submission), Ok(5));
     }
@@ -419,17 +419,19 @@ mod tests {
         let (all, submission, batch) = sent();
         apply(&all, at(5, 2), 0);
         (0..RECENT_REPLIES_MAX as u64).for_each(|later| apply(&all, at(6 + later, 3), 0));
-        all.change(|state| state.placed(batch, Ok(vec![Ok(at(5, 2))])));
+        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert!(is_unknown(submission));
     }
 
     #[test]
     fn only_a_batch_that_was_not_sent_is_sent_again() {
         let (all, submission, batch) = sent();
-        all.change(|state| state.placed(batch, Err(RequestError::NotSent("refused".into()))));
+        all.change(|state| {
+            state.handle_answer(batch, Err(RequestError::NotSent("refused".into())))
+        });
         assert_eq!(submission.stage(), Stage::Queued);
         let batch = all.change(State::take_batch);
-        all.change(|state| state.placed(batch, Err(RequestError::NoAnswer("reset".into()))));
+        all.change(|state| state.handle_answer(batch, Err(RequestError::NoAnswer("reset".into()))));
         assert!(is_unknown(submission));
     }
 

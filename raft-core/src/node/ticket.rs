@@ -85,7 +85,7 @@ impl<T> Ticket<T> {
     /// # Panics
     /// When the answer was taken before, by [`wait_timeout`](Ticket::wait_timeout) or `await`.
     pub fn wait(mut self) -> T {
-        self.wait_timeout(Duration::MAX).expect("a wait without an end returns an answer")
+        self.wait_timeout(Duration::MAX).expect("a wait without a timeout returns an answer")
     }
 
     /// Blocks until the answer is there, at most this long. Returns `None` if there is no answer

@@ -205,7 +205,7 @@ impl WalWriter {
         }
     }
 
-    pub(crate) fn is_quick(&self) -> bool {
+    pub(crate) fn syncs_quickly(&self) -> bool {
         self.last_sync <= QUICK_SYNC_MAX
     }
 
@@ -243,7 +243,7 @@ impl WalWriter {
     fn count_batch<S: StateMachine>(&self, shared: &NodeShared<S>, written: &Written, writes: u64) {
         let counters = &shared.counters;
         let stats = self.log_writer.storage().stats();
-        counters.synced(written.sync_took, writes, written.bytes);
+        counters.count_sync(written.sync_took, writes, written.bytes);
         counters.wal_segments.set(stats.segments as u64);
         counters.wal_bytes.set(stats.wal_bytes);
         if self.slow_sync < written.sync_took {

@@ -33,7 +33,7 @@ impl MembershipChanges {
 
     /// Records the core's answer: the position of the membership entry, or a refusal. `applied` is
     /// the core's applied index. If the entry is at or below it, the request is answered at once.
-    pub(super) fn placed(
+    pub(super) fn record_core_answer(
         &mut self,
         id: AdminRequestId,
         result: Result<LogPosition, MembershipRefusal>,
@@ -53,7 +53,7 @@ impl MembershipChanges {
 
     /// Call after applying the entry at `applied`. Answers the requests whose outcome is now
     /// decided.
-    pub(super) fn applied(&mut self, applied: LogPosition) {
+    pub(super) fn record_applied(&mut self, applied: LogPosition) {
         self.answer(|it| match it.at? {
             at if at == applied => Some(Ok(at)),
             // Terms never decrease along a log, so the entry cannot be committed any more.

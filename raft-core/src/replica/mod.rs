@@ -52,7 +52,7 @@ pub struct Replica<S: StateMachine> {
     waiting_max: usize,
     /// Proposals that were passed to the core and have no position in the log yet, with their
     /// deadlines.
-    unplaced: BTreeMap<ProposalId, Time>,
+    not_appended: BTreeMap<ProposalId, Time>,
     proposals: WaitingProposals,
     reads: WaitingReads,
     restoring: Option<Restoring>,
@@ -64,7 +64,7 @@ pub struct Replica<S: StateMachine> {
     snapshot_request: Option<AdminRequestId>,
     /// An operator's snapshot request after the file has been written. It waits until the log
     /// contains the snapshot's mark (the record that names it).
-    snapshot_marking: Option<(AdminRequestId, SnapshotMeta)>,
+    snapshot_awaiting_mark: Option<(AdminRequestId, SnapshotMeta)>,
     /// An operator's request for a leadership transfer. The core handles one at a time.
     transfer: Option<AdminRequestId>,
     membership_changes: MembershipChanges,
@@ -107,14 +107,14 @@ impl<S: StateMachine> Replica<S> {
             now,
             applied: Index::ZERO,
             waiting_max,
-            unplaced: BTreeMap::new(),
+            not_appended: BTreeMap::new(),
             proposals: WaitingProposals::default(),
             reads: WaitingReads::default(),
             restoring: None,
             snapshot_under_way: false,
             snapshot_not_before: Time(0),
             snapshot_request: None,
-            snapshot_marking: None,
+            snapshot_awaiting_mark: None,
             transfer: None,
             membership_changes: MembershipChanges::default(),
             disk_has_room: true,
@@ -178,10 +178,10 @@ impl<S: StateMachine> Replica<S> {
         self.work.notes = effects.notes;
         self.work.write = effects.write;
         for (id, result) in effects.proposals {
-            self.placed(id, result);
+            self.handle_proposal_result(id, result);
         }
         for (id, result) in effects.reads {
-            self.confirmed(id, result);
+            self.handle_read_result(id, result);
         }
         for result in effects.transfers {
             if let Some(id) = self.transfer.take() {
@@ -191,7 +191,7 @@ impl<S: StateMachine> Replica<S> {
         for (id, result) in effects.membership_changes {
             // Use the core's applied index, not `self.applied`: the membership entry may be covered
             // by a snapshot that is still being restored.
-            self.membership_changes.placed(id, result, self.raft.log().applied());
+            self.membership_changes.record_core_answer(id, result, self.raft.log().applied());
         }
         for entry in effects.apply {
             self.apply(&entry);
@@ -256,7 +256,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// How many proposals and reads are not answered yet.
     pub fn pending(&self) -> (usize, usize) {
-        (self.unplaced.len() + self.proposals.len(), self.reads.len())
+        (self.not_appended.len() + self.proposals.len(), self.reads.len())
     }
 
     // Proposals.
@@ -269,7 +269,7 @@ impl<S: StateMachine> Replica<S> {
         } else if self.waiting_max <= self.pending().0 {
             ProposalRefusal::Busy
         } else {
-            self.unplaced.insert(id, deadline);
+            self.not_appended.insert(id, deadline);
             return self.raft.step(self.now, Event::Propose { id, command });
         };
         self.work.answers.push((id, Outcome::Refused(refusal)));
@@ -277,8 +277,12 @@ impl<S: StateMachine> Replica<S> {
 
     /// Handles the answer of the core to a proposal: its position in the log, or why it was
     /// refused.
-    fn placed(&mut self, id: ProposalId, result: Result<LogPosition, ProposalRefusal>) {
-        let deadline = self.unplaced.remove(&id).expect("the core answers each proposal once");
+    fn handle_proposal_result(
+        &mut self,
+        id: ProposalId,
+        result: Result<LogPosition, ProposalRefusal>,
+    ) {
+        let deadline = self.not_appended.remove(&id).expect("the core answers each proposal once");
         match result {
             Ok(at) => self.proposals.insert(id, at, deadline),
             Err(refusal) => self.work.answers.push((id, Outcome::Refused(refusal))),
@@ -287,8 +291,12 @@ impl<S: StateMachine> Replica<S> {
 
     fn apply(&mut self, entry: &Entry) {
         let at = entry.position;
-        assert!(self.restoring.is_none(), "{at} is to be applied while the state is replaced");
-        assert!(at.index == self.applied.next(), "{at} is to be applied after {}", self.applied);
+        assert!(self.restoring.is_none(), "cannot apply {at} while restoring a snapshot");
+        assert!(
+            at.index == self.applied.next(),
+            "cannot apply {at} directly after {}",
+            self.applied
+        );
         let mut reply = match &entry.payload {
             Payload::Command(command) => Some(self.state.apply(at, command)),
             Payload::Noop | Payload::Membership(_) => None,
@@ -296,14 +304,14 @@ impl<S: StateMachine> Replica<S> {
         self.applied = at.index;
         while let Some((id, is_own_entry)) = self.proposals.settle(at) {
             let outcome = if is_own_entry {
-                let reply = reply.take().expect("only a command is waited for, and only once");
+                let reply = reply.take().expect("an entry has one proposal and is a command");
                 Outcome::Applied { at, reply }
             } else {
                 Outcome::NotApplied
             };
             self.work.answers.push((id, outcome));
         }
-        self.membership_changes.applied(at);
+        self.membership_changes.record_applied(at);
     }
 
     // Reads.
@@ -320,7 +328,7 @@ impl<S: StateMachine> Replica<S> {
         self.work.reads.push((id, Err(refused)));
     }
 
-    fn confirmed(&mut self, id: ReadId, result: Result<Index, ReadRefusal>) {
+    fn handle_read_result(&mut self, id: ReadId, result: Result<Index, ReadRefusal>) {
         match result {
             Ok(index) => self.reads.confirm(id, index),
             Err(refusal) if self.reads.refuse(id) => {
@@ -428,7 +436,7 @@ impl<S: StateMachine> Replica<S> {
             None
         };
         if let Some((position, membership)) = point {
-            assert!(position.index == self.applied, "the state is not that of {position}");
+            assert!(position.index == self.applied, "the state machine is not at {position}");
             let source = self.state.snapshot();
             self.snapshot_under_way = true;
             self.work.snapshot = Some(SnapshotJob { position, membership, source });
@@ -444,7 +452,7 @@ impl<S: StateMachine> Replica<S> {
             SnapshotFailure::Restoring
         } else if self.snapshot_under_way
             || self.snapshot_request.is_some()
-            || self.snapshot_marking.is_some()
+            || self.snapshot_awaiting_mark.is_some()
         {
             SnapshotFailure::InProgress
         } else {
@@ -460,7 +468,7 @@ impl<S: StateMachine> Replica<S> {
         // The operator is answered only once the log contains the snapshot's mark, because only
         // then can old entries be removed.
         if let Some(id) = self.snapshot_request.take() {
-            self.snapshot_marking = Some((id, meta));
+            self.snapshot_awaiting_mark = Some((id, meta));
         }
     }
 
@@ -469,7 +477,7 @@ impl<S: StateMachine> Replica<S> {
     fn answer_snapshot(&mut self) {
         let marked = self.raft.log().snapshot().position.index;
         let done = |(_, meta): &mut (AdminRequestId, SnapshotMeta)| meta.position.index <= marked;
-        if let Some((id, meta)) = self.snapshot_marking.take_if(done) {
+        if let Some((id, meta)) = self.snapshot_awaiting_mark.take_if(done) {
             self.work.snapshots_taken.push((id, Ok(meta)));
         }
     }
@@ -495,9 +503,9 @@ impl<S: StateMachine> Replica<S> {
         (work.write, work.restore, work.snapshot) = (None, None, None);
         work.send.clear();
         work.chunks.clear();
-        let unplaced = std::mem::take(&mut self.unplaced).into_keys();
-        let placed = std::iter::from_fn(|| self.proposals.take_any());
-        work.answers.extend(unplaced.chain(placed).map(|id| (id, Outcome::Unknown(cause))));
+        let not_appended = std::mem::take(&mut self.not_appended).into_keys();
+        let appended = std::iter::from_fn(|| self.proposals.take_any());
+        work.answers.extend(not_appended.chain(appended).map(|id| (id, Outcome::Unknown(cause))));
         let reads = std::iter::from_fn(|| self.reads.take_any());
         work.reads.extend(reads.map(|id| (id, Err(ReadRefusal::Stopped))));
         if let Some(id) = self.transfer.take() {
@@ -506,7 +514,7 @@ impl<S: StateMachine> Replica<S> {
         self.membership_changes.end(cause);
         self.work.membership_changes.extend(self.membership_changes.take_answers());
         self.end_snapshot_request(Err(SnapshotFailure::Stopped));
-        if let Some((id, _)) = self.snapshot_marking.take() {
+        if let Some((id, _)) = self.snapshot_awaiting_mark.take() {
             self.work.snapshots_taken.push((id, Err(SnapshotFailure::Stopped)));
         }
     }

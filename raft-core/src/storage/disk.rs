@@ -47,7 +47,7 @@ pub trait Disk: Send + Sync + 'static {
 
 impl dyn Disk + '_ {
     /// Deletes a file if it exists.
-    pub(super) fn remove_if_there(&self, path: &str) -> io::Result<()> {
+    pub(super) fn remove_if_exists(&self, path: &str) -> io::Result<()> {
         match self.remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -59,7 +59,7 @@ impl dyn Disk + '_ {
     pub(super) fn replace(&self, path: &str, contents: &[u8]) -> Result<(), StorageError> {
         let temporary = format!("{path}.tmp");
         // A crash may have left the temporary file behind.
-        self.remove_if_there(&temporary).map_err(self.failed("create", path))?;
+        self.remove_if_exists(&temporary).map_err(self.failed("create", path))?;
         let mut file = self.create(&temporary).map_err(self.failed("create", path))?;
         file.write_at(0, contents).map_err(self.failed("write", path))?;
         file.sync().map_err(self.failed("sync", path))?;

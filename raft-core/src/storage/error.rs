@@ -203,7 +203,7 @@ impl fmt::Display for StorageError {
             StorageError::NotEncrypted { key, found } => write!(
                 f,
                 "there is {found} but no {key}, so the data directory is not encrypted: start \
-                 without a secret, or with another --data-dir. If {key} was lost, copy that of any \
+                 without a secret, or with another --data-dir. If {key} was lost, copy it from any \
                  directory with the same secret. Nothing was changed"
             ),
             StorageError::ShortSecret { bytes, bytes_min } => write!(
@@ -222,7 +222,7 @@ impl fmt::Display for StorageError {
                  the newer program that wrote it; nothing was changed"
             ),
             StorageError::NoSpace { file } => {
-                write!(f, "the disk is full: {file} could not grow. Make room on it")
+                write!(f, "the disk is full: {file} could not grow. Free some disk space")
             }
             StorageError::Io { file, op, source } => write!(f, "could not {op} {file}: {source}"),
             StorageError::Poisoned => f.write_str(

@@ -75,7 +75,7 @@ pub enum RecordKind {
     Truncate = 3,
     /// A snapshot file is durable and has its final name; index and term are those of the last
     /// entry that it covers.
-    Mark = 4,
+    SnapshotMark = 4,
     /// This segment ends here; the next one exists.
     Close = 5,
     /// The first record of each segment. It contains the state of the log at that point; index and
@@ -89,8 +89,8 @@ pub enum RecordKind {
 pub struct Record<P> {
     /// Its kind.
     pub kind: RecordKind,
-    /// For an entry, the type of its payload. For a `Mark`, 1 if the log restarts after the
-    /// snapshot. Otherwise 0.
+    /// For an entry, the type of its payload. For a `SnapshotMark`, 1 if the log restarts after
+    /// the snapshot. Otherwise 0.
     pub sub_kind: u8,
     /// The index of the entry that the record is about; 0 if there is none.
     pub index: u64,
@@ -179,7 +179,7 @@ impl SegmentHeader {
         if page[..8] != SEGMENT_MAGIC {
             return Err(HeaderError::Damaged(Mismatch::new(
                 0,
-                format!("the magic of a log segment, {}", hex(&SEGMENT_MAGIC)),
+                format!("the magic bytes of a log segment, {}", hex(&SEGMENT_MAGIC)),
                 hex(&page[..8]),
             )));
         }
@@ -216,7 +216,7 @@ impl RecordKind {
             RecordKind::HardState,
             RecordKind::Entry,
             RecordKind::Truncate,
-            RecordKind::Mark,
+            RecordKind::SnapshotMark,
             RecordKind::Close,
             RecordKind::State,
         ]
@@ -315,7 +315,7 @@ pub fn read_batch_header(
         return Ok(None);
     }
     if sector[..4] != BATCH_MAGIC {
-        let expected = format!("the magic of a batch, {}", hex(&BATCH_MAGIC));
+        let expected = format!("the magic bytes of a batch, {}", hex(&BATCH_MAGIC));
         return Err(Mismatch::new(offset, expected, hex(&sector[..4])));
     }
     let (stored, computed) =
@@ -379,7 +379,7 @@ fn read_record<'a>(
     let position = [batch, at as u64];
     let Some(head) = written.get(at..at + RECORD_HEAD) else {
         let found = format!("{} bytes", written.len() - at);
-        return Err(Mismatch::new(at as u64, "the head of a record, 32 bytes", found));
+        return Err(Mismatch::new(at as u64, "a record header of 32 bytes", found));
     };
     let (stored, computed) = (u32_at(head, 4), checksum.crc(position, &[&head[..4], &head[8..]]));
     if stored != computed {
@@ -387,7 +387,7 @@ fn read_record<'a>(
     }
     let (index, term) = (u64_at(head, 8), u64_at(head, 16));
     let Some(kind) = RecordKind::from_byte(head[0]) else {
-        let expected = "a kind of record from 1 to 6";
+        let expected = "a record kind from 1 to 6";
         return Err(Mismatch::new(at as u64, expected, head[0].to_string()));
     };
     let length = u32_at(head, 24) as usize;

@@ -186,7 +186,7 @@ impl Meta {
             return damage(0, "the magic RAFTMETA".into(), format!("{found:?}"));
         }
         if bytes.len() < 16 + CRC_BYTES {
-            return damage(bytes.len(), "a whole META".into(), "its end".into());
+            return damage(bytes.len(), "a complete META".into(), "the end of the file".into());
         }
         let length = u32_at(bytes, 12) as usize;
         if length != bytes.len() {
@@ -266,7 +266,7 @@ fn refuse_bad_name(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
     if is_valid_name(name) {
         return Ok(());
     }
-    let text = format!("a node's name has 1 to {NAME_BYTES_MAX} bytes, not {}", name.len());
+    let text = format!("a node's name must have 1 to {NAME_BYTES_MAX} bytes, not {}", name.len());
     let error = io::Error::new(io::ErrorKind::InvalidInput, text);
     Err(StorageError::io(disk.describe(META), "write", error))
 }

@@ -163,7 +163,7 @@ impl Storage {
         let hard_state = HardState { term, vote: None };
         apply_and_encode(&mut state, &mut records, LogRecord::HardState(hard_state));
         let position = snapshot.position;
-        let mark = LogRecord::Mark { meta: snapshot, restarts_log: true };
+        let mark = LogRecord::SnapshotMark { meta: snapshot, restarts_log: true };
         apply_and_encode(&mut state, &mut records, mark);
         create_log(disk, meta, options, &records, &[position])
     }
@@ -312,7 +312,7 @@ impl Storage {
         } else {
             (0, Duration::ZERO)
         };
-        if records.iter().any(|record| record.kind == RecordKind::Mark) {
+        if records.iter().any(|record| record.kind == RecordKind::SnapshotMark) {
             self.prune();
         }
         Ok(Written {
@@ -391,7 +391,11 @@ impl Storage {
                 continue;
             }
             let restarts_log = installed && state.positions.contradicts(meta.position);
-            apply_and_encode(state, records, LogRecord::Mark { meta: meta.clone(), restarts_log });
+            apply_and_encode(
+                state,
+                records,
+                LogRecord::SnapshotMark { meta: meta.clone(), restarts_log },
+            );
         }
         if let Some(hard_state) = write.hard_state {
             apply_and_encode(state, records, LogRecord::HardState(hard_state));
@@ -424,7 +428,7 @@ impl Storage {
         let snapshots = self.snapshots.clone();
         let removal = Removal { disk: self.wal.disk(), segments, snapshots, kept };
         self.pending_removal = Some(match self.pending_removal.take() {
-            Some(earlier) => earlier.joined_with(removal),
+            Some(earlier) => earlier.merge(removal),
             None => removal,
         });
     }
@@ -481,7 +485,9 @@ fn possible_records(writes: &[Write]) -> Vec<Record<Bytes>> {
     for write in writes {
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta) = operation {
-                records.push(LogRecord::Mark { meta: meta.clone(), restarts_log: true }.encode());
+                records.push(
+                    LogRecord::SnapshotMark { meta: meta.clone(), restarts_log: true }.encode(),
+                );
             }
         }
         records.extend(write.hard_state.map(|new| LogRecord::HardState(new).encode()));

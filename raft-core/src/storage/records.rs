@@ -21,7 +21,7 @@ pub(super) enum LogRecord {
     /// The log was truncated, and now ends with this entry.
     Truncate(LogPosition),
     /// A snapshot *mark*: it records that this snapshot's file is durable and has its final name.
-    Mark {
+    SnapshotMark {
         meta: SnapshotMeta,
         /// Whether the existing log is dropped, so that a new log begins after the snapshot.
         restarts_log: bool,
@@ -76,10 +76,10 @@ impl LogRecord {
                 Record { sub_kind, payload, ..at(RecordKind::Entry, entry.position) }
             }
             LogRecord::Truncate(last) => at(RecordKind::Truncate, *last),
-            LogRecord::Mark { meta, restarts_log } => Record {
+            LogRecord::SnapshotMark { meta, restarts_log } => Record {
                 sub_kind: u8::from(*restarts_log),
                 payload: encode_snapshot_meta(meta),
-                ..at(RecordKind::Mark, meta.position)
+                ..at(RecordKind::SnapshotMark, meta.position)
             },
             LogRecord::Close => at(RecordKind::Close, LogPosition::default()),
             LogRecord::State { last, hard_state, marked_snapshots } => Record {
@@ -107,16 +107,19 @@ impl LogRecord {
                 Ok(LogRecord::Entry(Entry { position, payload }))
             }
             RecordKind::Truncate => Ok(LogRecord::Truncate(position)),
-            RecordKind::Mark => {
+            RecordKind::SnapshotMark => {
                 let meta = decode_snapshot_meta(record.payload)?;
                 if meta.position != position {
-                    let text = format!("a mark of {position} that describes {}", meta.position);
+                    let text = format!(
+                        "a snapshot mark at {position} with metadata for {}",
+                        meta.position
+                    );
                     return Err(Malformed::new(text));
                 }
                 match record.sub_kind {
-                    0 => Ok(LogRecord::Mark { meta, restarts_log: false }),
-                    1 => Ok(LogRecord::Mark { meta, restarts_log: true }),
-                    other => Err(Malformed::new(format!("a mark of sub-kind {other}"))),
+                    0 => Ok(LogRecord::SnapshotMark { meta, restarts_log: false }),
+                    1 => Ok(LogRecord::SnapshotMark { meta, restarts_log: true }),
+                    other => Err(Malformed::new(format!("a snapshot mark of sub-kind {other}"))),
                 }
             }
             RecordKind::Close => Ok(LogRecord::Close),
@@ -189,12 +192,12 @@ impl LogState {
             }
             LogRecord::Entry(entry) => self.positions.append(entry.position)?,
             LogRecord::Truncate(last) => self.positions.truncate(*last)?,
-            LogRecord::Mark { meta, restarts_log } => {
+            LogRecord::SnapshotMark { meta, restarts_log } => {
                 if *restarts_log {
                     self.positions = LogPositions::starting_after(meta.position);
                 } else if self.positions.contradicts(meta.position) {
                     let last = self.positions.last();
-                    let expected = format!("a mark of an entry in the log, which ends at {last}");
+                    let expected = format!("a snapshot mark inside the log, which ends at {last}");
                     return Err(Mismatch::new(0, expected, meta.position.to_string()));
                 }
                 self.mark(meta);
@@ -296,7 +299,7 @@ impl LogPositions {
         }
         if self.contradicts(last) {
             let expected = format!("a truncation inside the log, which ends at {}", self.last());
-            return Err(Mismatch::new(0, expected, format!("one to {last}")));
+            return Err(Mismatch::new(0, expected, format!("a truncation to {last}")));
         }
         self.term_starts.retain(|first| first.index <= last.index);
         self.last = last.index;

@@ -44,7 +44,7 @@ pub(super) struct SegmentInfo {
     pub header: SegmentHeader,
     /// The position of the last entry before this segment. It is carried over in the segment's
     /// first record, the state record.
-    pub carried: LogPosition,
+    pub previous_entry: LogPosition,
     /// The highest index of an entry in this segment; 0 when it has none.
     pub highest: Index,
 }
@@ -220,9 +220,13 @@ impl Replay {
     /// Reads the batches of a segment, and fills in its `batches`, `end` and `torn`. Returns
     /// whether it ends with a close record: then the log continues in the next segment.
     fn read(&mut self, segment: &mut TailSegment) -> Result<bool, Mismatch> {
-        let carried =
+        let previous_entry =
             self.state.as_ref().map_or(LogPosition::ORIGIN, |state| state.positions.last());
-        self.segments.push(SegmentInfo { header: segment.header, carried, highest: Index::ZERO });
+        self.segments.push(SegmentInfo {
+            header: segment.header,
+            previous_entry,
+            highest: Index::ZERO,
+        });
         let bytes = &segment.bytes;
         let checksum = SegmentChecksum::new(segment.header.salt);
         while segment.end < bytes.len() as u64 {
@@ -327,7 +331,7 @@ impl Replay {
             self.add(record).map_err(|mismatch| Mismatch { offset, ..mismatch })?;
         }
         if closes && has_data(records) {
-            return Err(Mismatch::new(offset, "a close record alone", "other records with it"));
+            return Err(Mismatch::new(offset, "only a close record", "other records as well"));
         }
         Ok(closes)
     }
@@ -337,10 +341,10 @@ impl Replay {
         let state = match &mut self.state {
             Some(state) => state,
             empty => {
-                let carried = LogState::from_state_record(&record)
+                let initial = LogState::from_state_record(&record)
                     .ok_or_else(|| Mismatch::new(0, "a state record", "another one"))?;
-                segment.carried = carried.positions.last();
-                *empty = Some(carried);
+                segment.previous_entry = initial.positions.last();
+                *empty = Some(initial);
                 return Ok(());
             }
         };

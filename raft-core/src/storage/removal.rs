@@ -33,7 +33,7 @@ impl FileRemover {
     /// Removes the files, durably. May take a long time.
     pub fn run(&mut self, job: Removal) -> Result<(), StorageError> {
         let mut job = match self.unfinished.take() {
-            Some(earlier) => earlier.joined_with(job),
+            Some(earlier) => earlier.merge(job),
             None => job,
         };
         let removed = job.remove();
@@ -48,7 +48,7 @@ impl Removal {
     fn remove(&mut self) -> Result<(), StorageError> {
         while let Some(path) = self.segments.first() {
             // One at a time, each durably, so that a crash leaves no gap in the log.
-            self.disk.remove_if_there(path).map_err(self.disk.failed("remove", path))?;
+            self.disk.remove_if_exists(path).map_err(self.disk.failed("remove", path))?;
             self.disk.sync_dir(WAL_DIR).map_err(self.disk.failed("sync", WAL_DIR))?;
             self.segments.remove(0);
         }
@@ -62,7 +62,7 @@ impl Removal {
     }
 
     /// Merges this job and a `later` job into one.
-    pub(super) fn joined_with(mut self, later: Removal) -> Removal {
+    pub(super) fn merge(mut self, later: Removal) -> Removal {
         self.segments.extend(later.segments);
         Removal { segments: self.segments, ..later }
     }

@@ -69,7 +69,7 @@ pub(super) fn write_segment(
 ) -> Result<Box<dyn DiskFile>, StorageError> {
     let used = (PAGE + batches.len()) as u64;
     assert!(used <= header.length, "the batches fit into the segment");
-    disk.remove_if_there(path).map_err(disk.failed("create", path))?;
+    disk.remove_if_exists(path).map_err(disk.failed("create", path))?;
     let fill = || -> io::Result<Box<dyn DiskFile>> {
         let mut file = disk.create(path)?;
         file.write_at(0, &header.encode())?;
@@ -97,7 +97,7 @@ pub(super) fn read_segment(
     let length = file.len().map_err(disk.failed("read", &path))?;
     if length < PAGE as u64 {
         let found = format!("{length} bytes");
-        return Err(StorageError::damage(name, 0, "a segment header, 4096 bytes", found));
+        return Err(StorageError::damage(name, 0, "a segment header of 4096 bytes", found));
     }
     let mut bytes = vec![0; PAGE];
     file.read_at(0, &mut bytes).map_err(disk.failed("read", &path))?;

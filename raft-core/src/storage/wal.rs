@@ -132,7 +132,7 @@ impl Wal {
         let ExaminedLog { mut segments, unused, tail, unproven, leftovers, .. } = examined;
         for name in leftovers {
             let path = format!("{WAL_DIR}/{name}");
-            factory.disk.remove_if_there(&path).map_err(factory.disk.failed("remove", &path))?;
+            factory.disk.remove_if_exists(&path).map_err(factory.disk.failed("remove", &path))?;
         }
         let has_unproven_data = matches!(unproven, UnprovenBatch::WithData);
         if let UnprovenBatch::WithoutData { sequence, offset, bytes } = unproven {
@@ -159,7 +159,7 @@ impl Wal {
             Some(header) => Some(NewSegment::named(factory.open(header.sequence)?, header)),
             None => None,
         };
-        let header = segments.last().expect("a formed node has segments").header;
+        let header = segments.last().expect("a log has at least one segment").header;
         Ok(Wal {
             factory,
             segments,
@@ -275,7 +275,7 @@ impl Wal {
 
     /// The last entry before the oldest segment.
     pub fn start(&self) -> LogPosition {
-        self.segments[0].carried
+        self.segments[0].previous_entry
     }
 
     pub fn stats(&self) -> StorageStats {
@@ -288,10 +288,10 @@ impl Wal {
         Arc::clone(&self.factory.disk)
     }
 
-    /// Switches to the next segment, which must exist. `carried` is the last entry of the log.
-    fn roll(&mut self, carried: LogPosition) -> Result<(), StorageError> {
+    /// Switches to the next segment, which must exist. `previous_entry` is the log's last entry.
+    fn roll(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.take();
-        let next = next.expect("the next segment is made before this one is left");
+        let next = next.expect("the next segment is created before switching to it");
         // The next segment needs its final name, durably, before the close record says that it
         // exists.
         if next.is_temporary()
@@ -307,7 +307,11 @@ impl Wal {
         self.offset = PAGE as u64;
         // The close record needs no proof: it contains no data that could be lost.
         self.proven = true;
-        self.segments.push(SegmentInfo { header: next.header, carried, highest: Index::ZERO });
+        self.segments.push(SegmentInfo {
+            header: next.header,
+            previous_entry,
+            highest: Index::ZERO,
+        });
         Ok(())
     }
 
@@ -317,7 +321,7 @@ impl Wal {
             && small.is_temporary()
         {
             let disk = &self.factory.disk;
-            disk.remove_if_there(&small.path).map_err(disk.failed("remove", &small.path))?;
+            disk.remove_if_exists(&small.path).map_err(disk.failed("remove", &small.path))?;
         }
         if self.next_segment.is_none() {
             let header = self.next_header(bytes);

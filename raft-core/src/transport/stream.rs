@@ -199,18 +199,18 @@ impl Outgoing {
     }
 
     /// Records that the first `bytes` bytes of [`slices`](Outgoing::slices) were written.
-    pub fn written(&mut self, bytes: usize) {
+    pub fn advance(&mut self, bytes: usize) {
         self.encoded.advance(bytes);
     }
 
     /// Call this when a connection has opened. Restarts the answer timeout, if it is running.
-    pub fn connected(&mut self, now: Time) {
+    pub fn on_connect(&mut self, now: Time) {
         self.unanswered_since = self.unanswered_since.map(|_| now);
         self.heartbeat = self.heartbeat.map(|(id, _)| (id, now));
     }
 
     /// Call this for each message from the peer on this stream. Clears the answer timeout.
-    pub fn heard(&mut self, now: Time, message: &Message) {
+    pub fn on_message(&mut self, now: Time, message: &Message) {
         self.unanswered_since = None;
         if matches!(message.body, Body::HeartbeatReply { .. })
             && let Some((_, sent)) = self.heartbeat.take_if(|(id, _)| *id <= message.id)
@@ -370,7 +370,7 @@ mod tests {
         let mut bytes: Vec<u8> =
             outgoing.slices().iter().flat_map(|slice| slice.iter().copied()).collect();
         bytes.truncate(bytes_max);
-        outgoing.written(bytes.len());
+        outgoing.advance(bytes.len());
         bytes
     }
 
@@ -430,7 +430,7 @@ mod tests {
         outgoing.push(at(100), heartbeat(2));
         outgoing.push(at(175), heartbeat(3));
         assert_eq!(outgoing.lost_at(), at(600), "the timeout runs from the first heartbeat");
-        outgoing.heard(at(180), &reply(2));
+        outgoing.on_message(at(180), &reply(2));
         assert_eq!(outgoing.lost_at(), Time::NEVER);
         let last = LogPosition::new(Index(5), Term(2));
         outgoing.push(at(200), message(4, Body::PreVote { last }));
@@ -445,10 +445,10 @@ mod tests {
     fn the_answer_timeout_starts_when_the_connection_opens() {
         let mut outgoing = outgoing();
         outgoing.push(at(100), message(1, Body::ReadIndex));
-        outgoing.connected(at(900));
+        outgoing.on_connect(at(900));
         assert_eq!(outgoing.lost_at(), at(1400));
-        outgoing.heard(at(950), &reply(1));
-        outgoing.connected(at(2000));
+        outgoing.on_message(at(950), &reply(1));
+        outgoing.on_connect(at(2000));
         assert_eq!(outgoing.lost_at(), Time::NEVER);
     }
 
@@ -457,16 +457,16 @@ mod tests {
         let mut outgoing = outgoing();
         outgoing.push(at(0), heartbeat(1));
         outgoing.push(at(5), heartbeat(2));
-        outgoing.heard(at(8), &reply(1));
+        outgoing.on_message(at(8), &reply(1));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(8)));
-        outgoing.heard(at(20), &reply(2));
+        outgoing.on_message(at(20), &reply(2));
         assert_eq!(
             outgoing.round_trip(),
             Some(Duration::from_millis(8)),
             "heartbeat 2 was not timed"
         );
         outgoing.push(at(100), heartbeat(3));
-        outgoing.heard(at(116), &reply(3));
+        outgoing.on_message(at(116), &reply(3));
         assert_eq!(outgoing.round_trip(), Some(Duration::from_millis(9)));
     }
 

@@ -300,7 +300,7 @@ fn pitfall_15_a_wiped_node_joins_only_as_a_new_member() {
     world.settle();
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8001"));
     let now = world.now;
-    world.machines[2].bootstrap.not_admitted(now, "another change is under way".to_owned());
+    world.machines[2].bootstrap.record_refusal(now, "another change is under way".to_owned());
     assert_eq!(world.machines[2].bootstrap.member_to_ask(), Some("host:8002"), "asks node2 next");
     let why = world.wait_reason(2).to_owned();
     for part in [&cluster.to_string(), "another change is under way"] {
@@ -348,7 +348,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
     run_for(&mut world, 15);
     assert!(!decides(&world, 1) && !decides(&world, 2), "both are in their initial wait");
     let now = world.now;
-    world.machines[1].bootstrap.called_by(now, spec("host:8001"));
+    world.machines[1].bootstrap.record_caller(now, spec("host:8001"));
     run_for(&mut world, 50);
     assert!(!decides(&world, 1) && !decides(&world, 2), "both know that a cluster exists");
     assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
@@ -483,7 +483,7 @@ fn a_name_in_peers_is_checked() {
 fn a_node_does_not_form_a_cluster_only_with_itself() {
     let mut world = World::new(&[&["host:8001", "alias:8001"]]);
     world.settle();
-    assert!(world.wait_reason(0).contains("leave --peers out"), "{}", world.wait_reason(0));
+    assert!(world.wait_reason(0).contains("omit --peers"), "{}", world.wait_reason(0));
 }
 
 #[test]

@@ -324,20 +324,20 @@ fn invalid_messages_are_refused_with_a_reason() {
     let cases = [
         (append(at(4, 3), vec![command(at(5, 2))]), "terms never decrease"),
         (append(at(4, 3), vec![command(at(5, 6))]), "its sender is in term 5"),
-        (append(at(0, 0), vec![command(at(1, 0))]), "are 0 only together"),
-        (append(at(0, 3), vec![]), "are 0 only together"),
-        (append(at(3, 0), vec![]), "are 0 only together"),
+        (append(at(0, 0), vec![command(at(1, 0))]), "must be 0, or neither"),
+        (append(at(0, 3), vec![]), "must be 0, or neither"),
+        (append(at(3, 0), vec![]), "must be 0, or neither"),
         (append(at(3, 9), vec![]), "its sender is in term 5"),
         (append(at(4, 3), vec![Entry { position: at(5, 3), payload: membership }]), "membership"),
         (Body::RequestVote { last: at(7, 6), transfer: false }, "its sender is in term 5"),
-        (install(meta.clone(), 1), "a chunk of 10 at 1 of a body of 10"),
-        (install(meta.clone(), u64::MAX), "a body of 10"),
+        (install(meta.clone(), 1), "a chunk of 10 bytes at 1 exceeds the 10-byte snapshot"),
+        (install(meta.clone(), u64::MAX), "exceeds the 10-byte snapshot"),
         (install(without_members, 0), "membership"),
         (install(at_zero, 0), "a snapshot at index 0"),
         (install(of_later_term, 0), "its sender is in term 5"),
         // The next index would overflow.
-        (install(at_last_index, 0), "no log reaches"),
-        (append(at(u64::MAX, 4), vec![]), "no log reaches"),
+        (install(at_last_index, 0), "the index is implausibly high"),
+        (append(at(u64::MAX, 4), vec![]), "the index is implausibly high"),
     ];
     for (body, reason) in cases {
         let text = refusal(&frame(ClusterId(1), &from_1_to_2(body.clone())));
@@ -348,7 +348,7 @@ fn invalid_messages_are_refused_with_a_reason() {
     assert!(refusal(&frame(ClusterId(1), &to_itself)).contains("to itself"));
     // A node in this term could never start another election.
     let last_term = Message { term: Term(u64::MAX), ..from_1_to_2(Body::ReadIndex) };
-    assert!(refusal(&frame(ClusterId(1), &last_term)).contains("no cluster reaches"));
+    assert!(refusal(&frame(ClusterId(1), &last_term)).contains("implausibly high"));
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn inconsistent_frames_are_refused_with_a_reason() {
     assert_eq!(payloads, b"abc");
     assert_eq!(frame_of(head, payloads), whole, "`frame_of` must make the same frame");
 
-    assert!(refusal(&frame_of(head, b"ab")).contains("3 bytes where 2 are left"));
+    assert!(refusal(&frame_of(head, b"ab")).contains("3 bytes, but only 2 are left"));
     assert!(refusal(&frame_of(head, b"abcd")).contains("1 bytes after the last payload"));
     assert!(refusal(&frame_of(&[head, b"x"].concat(), payloads)).contains("1 bytes after it"));
     assert!(refusal(&frame_of(&head[..head.len() - 1], b"")).contains("cannot be read"));

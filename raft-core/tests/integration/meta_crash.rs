@@ -174,7 +174,7 @@ fn a_disk_error_is_returned_and_loses_nothing() {
         assert!(Meta::load(&disk.durable_image()).unwrap().is_some(), "{kind:?}");
     }
     let disk = SimulatedDisk::default();
-    disk.set_free(Some(10));
+    disk.set_free_bytes(Some(10));
     assert!(matches!(open(&disk, None), Err(StorageError::NoSpace { .. })));
     assert_eq!(Meta::load(&disk).unwrap(), None);
 }

@@ -218,7 +218,7 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
     let events = node.events();
-    disk.set_free(Some(0));
+    disk.set_free_bytes(Some(0));
     let big = "x".repeat(3000);
     let mut applied = 0;
     loop {
@@ -233,7 +233,7 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     }
     assert!(node.read(|ledger| ledger.commands.len()).wait().unwrap() >= applied);
     assert!(!node.status().disk_has_room);
-    disk.set_free(None);
+    disk.set_free_bytes(None);
     while !matches!(
         events.recv_timeout(TIMEOUT).expect("the node reports free space"),
         NodeEvent::DiskHasRoom(true)
@@ -368,7 +368,7 @@ fn a_stopped_node_has_synced_what_it_accepted() {
 fn a_node_stops_although_its_disk_is_full() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
-    disk.set_free(Some(0));
+    disk.set_free_bytes(Some(0));
     let big = Bytes::from("x".repeat(30_000));
     let tickets: Vec<_> = (0..10).map(|_| node.propose(big.clone(), None)).collect();
     wait_until(&node, |status| !status.disk_has_room);

@@ -705,7 +705,8 @@ fn pitfall_54_old_answers_confirm_no_read() {
 fn pitfall_54_ids_differ_across_a_restart() {
     let mut story = Story::of("cluster 3\nlead 1\nread 2");
     let id = |story: &Story| {
-        let kind = |flight: &&crate::support::wire::Flight| flight.message.body == Body::ReadIndex;
+        let kind =
+            |flight: &&crate::support::wire::InTransit| flight.message.body == Body::ReadIndex;
         story.cluster.wire.iter().find(kind).map(|flight| flight.message.id).expect("a request")
     };
     let first = id(&story);

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use crate::wal_support::{
-    CLUSTER, NODE, Run, Step, at, entries, entry, formed, image, membership, meta, options,
+    CLUSTER, NODE, Run, Step, at, entries, entry, formed_disk, image, membership, meta, options,
 };
 use bytes::Bytes;
 use raft_core::membership::Membership;
@@ -48,7 +48,7 @@ impl StateMachine for Words {
 
 /// The disk of a node that ran these storage steps and then stopped.
 fn stopped(steps: &[Step]) -> SimulatedDisk {
-    let disk = formed();
+    let disk = formed_disk();
     meta().store(&disk).unwrap();
     let run = Run::execute(&disk, steps);
     assert!(run.error.is_none(), "{:?}", run.error);
@@ -137,7 +137,7 @@ fn a_snapshot_and_a_log() {
 /// batch survives, and must keep all earlier entries.
 #[test]
 fn a_torn_tail() {
-    let disk = formed();
+    let disk = formed_disk();
     meta().store(&disk).unwrap();
     let steps = [entries(1, 1, 2, 3, 700), entries(2, 1, 4, 6, 700)];
     let (mut storage, _) = crate::wal_support::open(&disk).unwrap();

@@ -163,7 +163,7 @@ impl Run {
     fn check(&self, seed: u64) -> [u64; 4] {
         let ledger = self.cluster.applied(n(1));
         for id in (2..=self.size).map(n) {
-            assert_eq!(self.cluster.applied(id), ledger, "seed {seed}: {id} has another state");
+            assert_eq!(self.cluster.applied(id), ledger, "seed {seed}: {id} has a different state");
         }
         let words: Vec<&str> = ledger.split(' ').collect();
         let positions: BTreeMap<&str, usize> =

@@ -134,7 +134,7 @@ fn a_full_disk_refuses_only_operations_that_need_space() {
     let sim = SimulatedDisk::new(1);
     let mut file = file_of_ones(&sim, 1000);
     let disk = sim.handle();
-    sim.set_free(Some(0));
+    sim.set_free_bytes(Some(0));
     let refused = |result: std::io::Result<()>| {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
     };
@@ -148,21 +148,21 @@ fn a_full_disk_refuses_only_operations_that_need_space() {
     file.sync().unwrap();
     disk.sync_dir("").unwrap();
     disk.remove("a").unwrap();
-    sim.set_free(None);
+    sim.set_free_bytes(None);
     disk.create("b").unwrap();
 }
 
 #[test]
 fn a_write_to_a_full_disk_writes_the_bytes_that_fit() {
     let sim = SimulatedDisk::default();
-    sim.set_free(Some(100));
+    sim.set_free_bytes(Some(100));
     let mut file = sim.create("a").unwrap();
     file.write_at(0, &[1; 60]).unwrap();
     file.write_at(0, &[2; 60]).unwrap();
     let full = file.write_at(60, &[3; 60]).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
     assert_eq!(file.len().unwrap(), 100, "the bytes that fit must be written");
-    sim.set_free(None);
+    sim.set_free_bytes(None);
     file.write_at(60, &[3; 60]).unwrap();
 }
 

@@ -463,11 +463,11 @@ fn failed_or_abandoned_snapshots_leave_no_files() {
     }
     let disk = SimulatedDisk::default();
     let snapshots = snapshots(&disk, OWNER);
-    disk.set_free(Some(100_000));
+    disk.set_free_bytes(Some(100_000));
     let error = try_write(&snapshots, at(5, 2), &[&[1; 200_000]]).unwrap_err();
     assert!(matches!(error, StorageError::NoSpace { .. }), "{error}");
     assert!(disk.paths().is_empty());
-    disk.set_free(Some(100_000));
+    disk.set_free_bytes(Some(100_000));
     drop(snapshots.writer(at(5, 2), &voters(1)).unwrap());
     assert!(disk.paths().is_empty());
     write(&snapshots, at(5, 2), &[&[1; 50_000]]);

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::wal_support::{
-    CLUSTER, Run, Step, at, create, entries, entry, first_entry, formed, formed_model, image,
+    CLUSTER, Run, Step, at, create, entries, entry, first_entry, formed_disk, formed_model, image,
     leader_snapshot, membership, meta, open, options, term, write,
 };
 use raft_core::storage::disk::Disk;
@@ -22,11 +22,11 @@ use raft_core::write::{SnapshotWrite, Write};
 /// crash images (the states that a power loss could leave). Returns the names of the segments after
 /// a run without a crash, and the number of images.
 fn check_every_crash_point(steps: &[Step]) -> (Vec<String>, usize) {
-    let whole = Run::execute(&formed(), steps);
+    let whole = Run::execute(&formed_disk(), steps);
     assert!(whole.error.is_none(), "the steps fail without a crash: {:?}", whole.error);
     let mut images = 0;
-    for last in 0..=whole.disk.ops() - formed().ops() {
-        let disk = formed();
+    for last in 0..=whole.disk.ops() - formed_disk().ops() {
+        let disk = formed_disk();
         disk.stop_after_ops(Some(last));
         let run = Run::execute(&disk, steps);
         for (survivors, image) in disk.crash_images() {
@@ -175,8 +175,8 @@ fn a_joining_node_begins_with_an_empty_log() {
 #[test]
 pub fn pitfall_50_a_failed_sync_poisons() {
     for kind in [OpKind::Sync, OpKind::Write] {
-        let disk = formed();
-        let (mut storage, _) = open(&disk).expect("formed");
+        let disk = formed_disk();
+        let (mut storage, _) = open(&disk).expect("the log is valid");
         disk.fail_nth(kind, 1);
         let error = storage.write(&[entries(1, 1, 2, 2, 10)]).expect_err("the disk failed");
         assert!(error.to_string().contains("input/output error"), "{error}");
@@ -196,8 +196,8 @@ pub fn pitfall_50_a_failed_sync_poisons() {
 /// must be durable.
 #[test]
 pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     disk.fail_nth(OpKind::Sync, 1);
     storage.write(&[entries(1, 1, 2, 2, 10)]).expect_err("the disk failed");
     drop(storage);
@@ -212,8 +212,8 @@ pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
 /// writes after that batch must survive a power loss.
 #[test]
 pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 2, 10)]).expect("a healthy disk");
     disk.fail_nth(OpKind::Sync, 1);
     storage.seal_last_batch().expect_err("the disk failed");
@@ -230,8 +230,8 @@ pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
 /// before using the segment.
 #[test]
 pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 2, 10_000)]).expect("the disk has space");
     storage.seal_last_batch().expect("the disk has space");
     disk.fail_nth(OpKind::SyncDir, 1);
@@ -250,8 +250,8 @@ pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
 /// has happened completely or not at all.
 #[test]
 pub fn pitfall_52_a_failed_truncation_stops_the_log() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 9, 10)]).expect("a healthy disk");
     disk.tear_nth_write(1);
     let cut = Write {
@@ -272,10 +272,10 @@ pub fn pitfall_52_a_failed_truncation_stops_the_log() {
 /// space again.
 #[test]
 pub fn no_space_refuses_and_resumes() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     let mut model = formed_model();
-    disk.set_free(Some(0));
+    disk.set_free_bytes(Some(0));
     let mut refused = None;
     for index in 2..20 {
         let write = entries(index, 1, index, index, 3000);
@@ -299,7 +299,7 @@ pub fn no_space_refuses_and_resumes() {
     let (_, recovered) = open_copy(&disk);
     assert_eq!(model.compare(&recovered), Ok(()));
 
-    disk.set_free(None);
+    disk.set_free_bytes(None);
     let segment = create_segment(&mut storage);
     storage.adopt(segment);
     assert!(storage.has_room());
@@ -313,8 +313,8 @@ pub fn no_space_refuses_and_resumes() {
 /// when there is space again.
 #[test]
 fn a_segment_that_cannot_be_renamed_yet_is_kept() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 2, 10_000)]).expect("the disk has space");
     let segment = create_segment(&mut storage);
     storage.adopt(segment);
@@ -338,8 +338,8 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
         data: body.slice(range),
     };
     for failing in [OpKind::Write, OpKind::Sync] {
-        let disk = formed();
-        let (mut storage, _) = open(&disk).expect("formed");
+        let disk = formed_disk();
+        let (mut storage, _) = open(&disk).expect("the log is valid");
         let begin = Write { snapshots: vec![chunk(0..half)], ..write(1) };
         storage.write(&[begin]).expect("the disk has space");
         let end = chunk(half..body.len());
@@ -357,8 +357,8 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
 /// discarded.
 #[test]
 fn a_late_segment_is_discarded() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     let job = storage.segment_job().expect("there is no next segment");
     assert!(storage.segment_job().is_none(), "there must be only one job at a time");
     storage.write(&[entries(1, 1, 2, 2, 40_000)]).expect("the storage creates a segment itself");
@@ -375,8 +375,8 @@ fn a_late_segment_is_discarded() {
 /// All writes of a call are written in one batch with one sync.
 #[test]
 fn many_writes_are_one_batch_and_one_sync() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     let count = |kind| disk.log().iter().filter(|op| op.kind == kind).count();
     let before = [OpKind::Write, OpKind::Sync].map(count);
     let writes: Vec<Write> = (2..40).map(|index| entries(index, 1, index, index, 50)).collect();
@@ -387,8 +387,8 @@ fn many_writes_are_one_batch_and_one_sync() {
 /// A damaged snapshot is not installed. The rest of the batch is still written.
 #[test]
 fn a_damaged_snapshot_is_not_installed() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     let (snapshot, body) = leader_snapshot(at(50, 4));
     let mut damaged = body.to_vec();
     *damaged.last_mut().expect("a body") ^= 1;
@@ -410,8 +410,8 @@ fn a_damaged_snapshot_is_not_installed() {
 /// snapshot must not be recorded in the log, because the entries after it are gone.
 #[test]
 fn an_outdated_snapshot_is_not_marked() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 3, 10)]).expect("a healthy disk");
     let mut writer = storage.snapshots().writer(at(2, 1), &membership()).expect("a healthy disk");
     writer.write_piece(b"ours").expect("a healthy disk");

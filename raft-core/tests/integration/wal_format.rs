@@ -3,7 +3,7 @@
 //! the golden bytes.
 
 use crate::wal_support::{
-    CLUSTER, NODE, at, entries, first_entry, formed, leader_snapshot, open, term, write,
+    CLUSTER, NODE, at, entries, first_entry, formed_disk, leader_snapshot, open, term, write,
 };
 use raft_core::storage::format::{
     BATCH_HEAD, BatchHeader, FORMAT, HeaderError, Mismatch, PAGE, Record, RecordKind, SECTOR,
@@ -120,8 +120,8 @@ fn kinds(batch: &[Record<Vec<u8>>]) -> Vec<RecordKind> {
 /// term, and before them.
 #[test]
 fn pitfall_34_terms_stand_before_their_entries() {
-    let disk = formed();
-    let (mut storage, _) = open(&disk).expect("formed");
+    let disk = formed_disk();
+    let (mut storage, _) = open(&disk).expect("the log is valid");
     let cut = Write {
         hard_state: Some(term(2)),
         truncate_from: Some(Index(2)),

@@ -2,7 +2,7 @@
 //! with a model.
 
 use crate::wal_support::{
-    Model, at, entry, formed, formed_model, leader_snapshot, membership, open, write,
+    Model, at, entry, formed_disk, formed_model, leader_snapshot, membership, open, write,
 };
 use proptest::prelude::*;
 use raft_core::storage::simulated_disk::SimulatedDisk;
@@ -67,7 +67,7 @@ struct World {
 
 impl World {
     fn new() -> World {
-        let mut world = World { disk: formed(), storage: None, model: formed_model(), id: 0 };
+        let mut world = World { disk: formed_disk(), storage: None, model: formed_model(), id: 0 };
         world.start();
         world
     }

@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use crate::wal_support::stored::{contents, cut, disk_of_node, flip_bit, overwrite, put};
 use crate::wal_support::{
-    CLUSTER, Model, NODE, Run, Step, at, entries, formed, formed_model, image, leader_snapshot,
-    meta, open, options, write,
+    CLUSTER, Model, NODE, Run, Step, at, entries, formed_disk, formed_model, image,
+    leader_snapshot, meta, open, options, write,
 };
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
@@ -25,7 +25,7 @@ const SECOND: &str = "wal/0000000002.log";
 
 /// Runs these steps. Returns the disk, including unsynced writes, and its expected state.
 fn disk_after(steps: &[Step]) -> (SimulatedDisk, Model) {
-    let run = Run::execute(&formed(), steps);
+    let run = Run::execute(&formed_disk(), steps);
     assert!(run.error.is_none(), "{:?}", run.error);
     (run.disk, run.acknowledged)
 }

@@ -14,7 +14,7 @@ static TARGET: LazyLock<fn(&[u8]) -> bool> = LazyLock::new(|| {
     let wanted = env::var("FUZZ_TARGET").unwrap_or_default();
     let found = targets::TARGETS.iter().find(|(name, _)| *name == wanted);
     let names = targets::TARGETS.map(|(name, _)| name).join(", ");
-    found.unwrap_or_else(|| panic!("no target `{wanted}`, there are {names}")).1
+    found.unwrap_or_else(|| panic!("unknown target `{wanted}`; choose from {names}")).1
 });
 
 fuzz_target!(|input: &[u8]| {

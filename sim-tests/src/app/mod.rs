@@ -68,7 +68,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     type Call: Call<Self>;
 
     /// An empty state.
-    fn state() -> Self::State;
+    fn empty_state() -> Self::State;
     /// The request for an operation of the plan (the script of a simulated run). `id` is unique, so
     /// values that contain it are unique too. `last` is the last answer that this client got about
     /// the key.
@@ -89,7 +89,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     }
     /// The maintenance commands that the leader should propose now, such as ending expired leases.
     /// The leader is in `term`, and has applied its log up to `applied`. Called regularly.
-    fn due(
+    fn due_commands(
         _state: &Self::State,
         _plan: &Plan,
         _now: Time,
@@ -207,7 +207,7 @@ pub trait Call<A: App> {
         input: CallInput<A>,
     ) -> CallStep<A>;
     /// Whether the request has had to wait because its key was moving to another cluster.
-    fn was_held(&self) -> bool {
+    fn has_waited_for_move(&self) -> bool {
         false
     }
     /// The answer to a read, from the state of this node; `None` if another cluster owns the key.

@@ -64,7 +64,7 @@ impl<A: App> ObservedState<A> {
 
 impl<A: App> Default for ObservedState<A> {
     fn default() -> ObservedState<A> {
-        ObservedState { inner: A::state(), replies_digest: 0, events: RefCell::default() }
+        ObservedState { inner: A::empty_state(), replies_digest: 0, events: RefCell::default() }
     }
 }
 

@@ -40,7 +40,7 @@ impl<S: SimpleApp> App for S {
     type Answer = Result<u64, SimpleFailure>;
     type Call = SimpleCall<S>;
 
-    fn state() -> S {
+    fn empty_state() -> S {
         S::default()
     }
 

@@ -101,7 +101,7 @@ impl Liveness {
     }
 
     /// Records that the last probe has succeeded.
-    pub fn note_answer(&mut self) {
+    pub fn record_probe_success(&mut self) {
         self.has_read |= self.has_written;
         self.has_written = true;
     }
@@ -150,7 +150,10 @@ impl fmt::Display for NotLive {
             NotLive::PendingRequests(after) => ("open requests have not ended", after),
             NotLive::Diverged(after) => ("not all nodes hold the same log", after),
             NotLive::ReElected(times, within) => {
-                return write!(f, "{times} elections within {within:?} although nothing is wrong");
+                return write!(
+                    f,
+                    "{times} elections within {within:?} although there was no fault"
+                );
             }
         };
         write!(f, "{what} {after:?} after the faults ended")
@@ -178,7 +181,7 @@ mod tests {
     fn a_cluster_is_live_after_it_was_healthy_for_long_enough() {
         let mut liveness = after_faults();
         assert_eq!(liveness.check(Time(1_001), HEALTHY), Progress::Waiting);
-        (0..2).for_each(|_| liveness.note_answer());
+        (0..2).for_each(|_| liveness.record_probe_success());
         assert_eq!(liveness.check(Time(1_002), HEALTHY), Progress::Waiting);
         assert_eq!(liveness.check(Time(1_101), HEALTHY), Progress::Waiting);
         assert_eq!(liveness.check(Time(1_102), HEALTHY), Progress::Live);
@@ -197,7 +200,7 @@ mod tests {
         ];
         for (status, bound, reason) in lacks {
             let mut liveness = after_faults();
-            (0..2).for_each(|_| liveness.note_answer());
+            (0..2).for_each(|_| liveness.record_probe_success());
             assert_eq!(liveness.check(Time(1_000 + bound - 1), status), Progress::Waiting);
             assert_eq!(liveness.check(Time(1_000 + bound), status), Progress::NotLive(reason));
         }
@@ -211,13 +214,13 @@ mod tests {
     #[test]
     fn a_healthy_leader_must_not_be_replaced() {
         let mut liveness = after_faults();
-        (0..2).for_each(|_| liveness.note_answer());
+        (0..2).for_each(|_| liveness.record_probe_success());
         assert_eq!(liveness.check(Time(1_002), HEALTHY), Progress::Waiting);
         let once = ClusterStatus { elections: 8, ..HEALTHY };
         assert_eq!(liveness.check(Time(1_050), once), Progress::Waiting);
         let twice = ClusterStatus { elections: 9, ..HEALTHY };
         let reason = NotLive::ReElected(2, Duration::from_nanos(58));
         assert_eq!(liveness.check(Time(1_060), twice), Progress::NotLive(reason));
-        assert_eq!(reason.to_string(), "2 elections within 58ns although nothing is wrong");
+        assert_eq!(reason.to_string(), "2 elections within 58ns although there was no fault");
     }
 }

@@ -36,7 +36,7 @@ impl App for Kv {
     type Answer = KvResult;
     type Call = KvCall;
 
-    fn state() -> SharedStore {
+    fn empty_state() -> SharedStore {
         SharedStore::new()
     }
 
@@ -141,7 +141,13 @@ impl App for Kv {
         state_digest(state, state.revision())
     }
 
-    fn due(state: &SharedStore, plan: &Plan, now: Time, term: Term, applied: Index) -> Vec<Bytes> {
+    fn due_commands(
+        state: &SharedStore,
+        plan: &Plan,
+        now: Time,
+        term: Term,
+        applied: Index,
+    ) -> Vec<Bytes> {
         // Room for about 10 to 600 changes.
         let history_bytes_max = 2_000 << (plan.seed % 7);
         // How long slots may stay frozen. After the faults, this is enough to finish a move even on
@@ -385,7 +391,7 @@ impl Call<Kv> for KvCall {
         }
     }
 
-    fn was_held(&self) -> bool {
+    fn has_waited_for_move(&self) -> bool {
         self.0.has_waited_for_move()
     }
 

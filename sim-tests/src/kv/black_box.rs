@@ -218,7 +218,7 @@ impl Action {
     /// The keys that this action reads or writes.
     fn keys(&self) -> Vec<Bytes> {
         let Action::Write { compares, then, otherwise } = self else {
-            let Action::Get(key) = self else { unreachable!("there are two kinds") };
+            let Action::Get(key) = self else { unreachable!("an action is a write or a get") };
             return vec![key.clone()];
         };
         let mut keys: Vec<Bytes> = compares.iter().map(|(key, _)| key.clone()).collect();
@@ -282,7 +282,7 @@ impl Group<'_> {
                 }
                 // If a read returned the value of a write, the write took effect before that read
                 // ended.
-                None => match read_values.proof_of(member) {
+                None => match read_values.proving_read(member) {
                     Some(seen) => (Some(seen.end), seen.revision),
                     None => (None, hint_without_end(&op)),
                 },
@@ -334,7 +334,7 @@ impl Group<'_> {
                     }
                 }
             }
-            (_, None) => match read_values.proof_of(member) {
+            (_, None) => match read_values.proving_read(member) {
                 Some(seen) => Reply::UnansweredButApplied { revision: seen.revision },
                 None => Reply::Unknown,
             },
@@ -362,11 +362,11 @@ impl Group<'_> {
         let reason = match result.verdict {
             Verdict::Linearizable => return Ok(()),
             Verdict::NotLinearizable => "no order explains the answers".to_owned(),
-            Verdict::StepLimit => format!("too hard to tell in {} steps", result.steps),
+            Verdict::StepLimit => format!("the search gave up after {} steps", result.steps),
         };
         let what = format!(
-            "key {key}: {reason}; the longest partial order has {} of {} operations, and none of these \
-             can come next",
+            "key {key}: {reason}; the longest partial order has {} of {} operations, and none \
+             of these can come next",
             result.order.len(),
             self.operations.len(),
         );
@@ -478,7 +478,7 @@ impl ReadValues {
 
     /// For an unanswered write: a read that proves that the write took effect, if there is one.
     /// Such a read returned a value that only this write wrote, and ended after the write began.
-    fn proof_of(&self, member: &GroupMember<'_>) -> Option<ReadValue> {
+    fn proving_read(&self, member: &GroupMember<'_>) -> Option<ReadValue> {
         let Action::Write { then, otherwise, .. } = &member.action else { return None };
         if otherwise.iter().any(|change| matches!(change, Change::Put { .. })) {
             return None;
@@ -521,7 +521,7 @@ fn compares(condition: &Condition) -> Vec<Test> {
 }
 
 fn wrong_kind_of_answer(operation: &Operation) -> Inconsistency {
-    let what = "an answer to another request".to_owned();
+    let what = "the answer is for another kind of request".to_owned();
     Inconsistency { checker: NAME, what, operations: vec![operation.id] }
 }
 

@@ -135,8 +135,8 @@ impl History {
     pub fn end(&mut self, now: Time, id: OpId, ending: Ending) {
         let end = self.next_timestamp(now);
         let operation = &mut self.operations[id.0 as usize];
-        assert!(operation.end.is_none(), "{id} ends once");
-        assert!(ending != Ending::Open, "{id} ends with a result");
+        assert!(operation.end.is_none(), "{id} must end only once");
+        assert!(ending != Ending::Open, "{id} must end with a result");
         operation.end = Some(end);
         operation.ending = ending;
         let retry_key = operation.request.retry_key();
@@ -159,7 +159,7 @@ impl History {
 
     /// Records that a node applied the command at this index, if it is the first node to do so. The
     /// invariants check that all others apply the same command. Returns whether it is the first.
-    pub fn applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) -> bool {
+    pub fn record_applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) -> bool {
         let last = &mut self.last_logged[usize::from(at.cluster.0)];
         if at.index <= *last {
             return false;
@@ -172,7 +172,7 @@ impl History {
 
     /// Records the steps of slot moves that the last command caused.
     pub fn note_moves(&mut self, moves: Vec<MoveEvent>) {
-        self.log.last_mut().expect("a command has caused them").moves = moves;
+        self.log.last_mut().expect("a logged command caused the steps").moves = moves;
     }
 
     /// Records which of several clusters has carried out the write with this retry key.
@@ -359,7 +359,7 @@ mod tests {
         let mut history = History::default();
         for (time, index) in [(1, 2), (2, 1), (3, 2), (4, 5)] {
             let command = Bytes::from(format!("{time}"));
-            history.applied(Time(time), Index(index).into(), Term(1), &command);
+            history.record_applied(Time(time), Index(index).into(), Term(1), &command);
         }
         let seen: Vec<_> =
             history.log().iter().map(|it| (it.at.index.0, it.applied.time.0)).collect();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "op0 ends once")]
+    #[should_panic(expected = "op0 must end only once")]
     fn an_operation_ends_once() {
         let mut history = History::default();
         let id = history.begin(Time(1), 0, get(ReadLevel::Linearizable));

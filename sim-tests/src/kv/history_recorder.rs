@@ -57,21 +57,22 @@ impl Observer<Kv> for HistoryRecorder {
             TraceEvent::On(
                 machine,
                 MachineEvent::Crashed | MachineEvent::Exited(_) | MachineEvent::Paused,
-            ) => self.watches.machine_failed(*machine, view.plan()),
+            ) => self.watches.on_machine_failed(*machine, view.plan()),
             TraceEvent::On(machine, MachineEvent::Restored { .. }) => {
                 if let Some((moves, replica)) = self.moves.as_mut().zip(view.replica(*machine)) {
-                    moves.restored(replica.state().inner());
+                    moves.record_restore(replica.state().inner());
                 }
-                self.watches.store_changed(*machine, view);
+                self.watches.on_store_changed(*machine, view);
             }
             TraceEvent::On(machine, MachineEvent::Applied { at, command, .. }) => {
-                self.watches.store_changed(*machine, view);
+                self.watches.on_store_changed(*machine, view);
                 let plan = view.plan();
                 let cluster = plan.cluster_of(*machine);
                 let at_index = LogIndex { cluster, index: at.index };
-                if self.history.applied(now, at_index, at.term, command) && 1 < plan.clusters {
+                if self.history.record_applied(now, at_index, at.term, command) && 1 < plan.clusters
+                {
                     let moves = self.moves.get_or_insert_with(|| MoveChecker::new(plan));
-                    moves.applied(&mut self.history)?;
+                    moves.check_last_entry(&mut self.history)?;
                 }
             }
             TraceEvent::Held { machine, request, since } => {
@@ -79,7 +80,7 @@ impl Observer<Kv> for HistoryRecorder {
                     && !replica.is_restoring()
                 {
                     let cluster = view.plan().cluster_of(*machine);
-                    moves.held(cluster, request, *since, replica.applied())?;
+                    moves.check_wait_reason(cluster, request, *since, replica.applied())?;
                 }
             }
             TraceEvent::End => {

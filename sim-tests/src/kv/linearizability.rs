@@ -159,7 +159,7 @@ impl<'a, M: Model> Search<'a, M> {
             longest: Vec::new(),
             stuck: Vec::new(),
         };
-        search.open_position(model.initial());
+        search.push_position(model.initial());
         search
     }
 
@@ -179,7 +179,7 @@ impl<'a, M: Model> Search<'a, M> {
                 return Verdict::StepLimit;
             }
             if let Some(next) = self.fill_position() {
-                self.open_position(next);
+                self.push_position(next);
                 continue;
             }
             // No call fits here: remove the previous call and try another one.
@@ -194,7 +194,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// Adds an empty position to the order, with its candidates.
-    fn open_position(&mut self, state: M::State) {
+    fn push_position(&mut self, state: M::State) {
         let hint = |it: &Candidate| {
             std::cmp::Reverse(match it.group {
                 Some(group) => self.group_hints[group][self.used[group] as usize],
@@ -210,10 +210,10 @@ impl<'a, M: Model> Search<'a, M> {
                 candidates.push(Candidate { call, group: Some(group) });
             }
         }
-        candidates.extend(self.waiting.possible().map(|call| Candidate { call, group: None }));
+        candidates.extend(self.waiting.possible_next().map(|call| Candidate { call, group: None }));
         candidates.sort_by_key(hint);
         let is_too_late = |call: usize| self.model.is_too_late(&state, &self.calls[call].op);
-        if self.waiting.possible().any(is_too_late) {
+        if self.waiting.possible_next().any(is_too_late) {
             candidates.clear();
         }
         self.positions.push(Position { state, candidates, trying: None, next: Vec::new() });
@@ -267,7 +267,7 @@ impl<'a, M: Model> Search<'a, M> {
     /// Removes the last call from the order.
     fn backtrack(&mut self) {
         let position = self.positions.last().expect("the order is not empty");
-        let candidate = position.trying.expect("a position before another one is filled");
+        let candidate = position.trying.expect("all positions but the last are filled");
         match candidate.group {
             Some(group) => self.used[group] -= 1,
             None => {
@@ -285,7 +285,7 @@ impl<'a, M: Model> Search<'a, M> {
     fn remember_if_longest(&mut self) {
         if self.longest.len() < self.positions.len() - 1 || self.stuck.is_empty() {
             self.longest = self.order();
-            self.stuck = self.waiting.possible().collect();
+            self.stuck = self.waiting.possible_next().collect();
         }
     }
 }
@@ -318,7 +318,7 @@ impl Waiting {
         let mut events = vec![event(0, usize::MAX, false)];
         for (at, call) in calls.iter().enumerate() {
             if let Some(end) = call.end {
-                assert!(call.begin < end, "a call begins before it ends");
+                assert!(call.begin < end, "a call must begin before it ends");
                 events.push(event(call.begin, at, false));
                 events.push(event(end, at, true));
             }
@@ -345,7 +345,7 @@ impl Waiting {
     }
 
     /// The waiting calls that began before any waiting call ended. Each of them may come next.
-    fn possible(&self) -> impl Iterator<Item = usize> {
+    fn possible_next(&self) -> impl Iterator<Item = usize> {
         self.in_order().take_while(|event| !event.is_end).map(|event| event.call)
     }
 

@@ -238,24 +238,24 @@ fn step_in_one_store(state: &State, op: &Op, next: &mut Vec<State>) {
         Op::Get { key, saw, revision } => next.extend(get(state, *key, *saw, *revision)),
         Op::Write { compares, then, otherwise, reply } => match reply {
             Reply::Succeeded { revision, done } => {
-                let states = all_hold(state, compares);
+                let states = states_where_all_hold(state, compares);
                 let after = |it: State| apply_steps(it, then, Some(*revision), Some(done));
                 next.extend(states.into_iter().filter_map(after));
             }
             Reply::ConditionFailed { current, revision, done } => {
-                let states = one_fails(state, compares, *current);
+                let states = states_where_one_fails(state, compares, *current);
                 let after = |it: State| apply_steps(it, otherwise, Some(*revision), Some(done));
                 next.extend(states.into_iter().filter_map(after));
             }
             Reply::UnansweredButApplied { revision } => {
-                let states = all_hold(state, compares);
+                let states = states_where_all_hold(state, compares);
                 let after = |it: State| apply_steps(it, then, Some(*revision), None);
                 next.extend(states.into_iter().filter_map(after));
             }
             Reply::Unknown => {
-                let states = all_hold(state, compares);
+                let states = states_where_all_hold(state, compares);
                 next.extend(states.into_iter().filter_map(|it| apply_steps(it, then, None, None)));
-                let states = one_fails(state, compares, None);
+                let states = states_where_one_fails(state, compares, None);
                 let after = |it: State| apply_steps(it, otherwise, None, None);
                 next.extend(states.into_iter().filter_map(after));
             }
@@ -275,7 +275,7 @@ fn are_reads(steps: &[Step]) -> bool {
 }
 
 /// Narrows `state` to the states in which all conditions hold.
-fn all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
+fn states_where_all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
     let mut states = vec![state.clone()];
     for compare in compares {
         states = states.iter().flat_map(|it| assume(it, compare, true)).collect();
@@ -286,10 +286,14 @@ fn all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
 /// Narrows `state` to the states in which at least one condition fails. `current` is the revision
 /// that the answer gives for the key of the first failed condition: `Some(None)` if the key does
 /// not exist, and `None` if no answer says.
-fn one_fails(state: &State, compares: &[Compare], current: Option<Option<u64>>) -> Vec<State> {
+fn states_where_one_fails(
+    state: &State,
+    compares: &[Compare],
+    current: Option<Option<u64>>,
+) -> Vec<State> {
     let mut states = Vec::new();
     for (at, compare) in compares.iter().enumerate() {
-        for mut before in all_hold(state, &compares[..at]) {
+        for mut before in states_where_all_hold(state, &compares[..at]) {
             let cell = &mut before.cells[compare.key];
             let is_possible = match current {
                 None => true,

@@ -51,7 +51,7 @@ pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
 }
 
 /// The number of keys that a store has, but does not serve.
-pub(super) fn hidden_keys(store: &Store) -> u64 {
+pub(super) fn unserved_key_count(store: &Store) -> u64 {
     let all = ListQuery { shape: ListShape::Count, ..ListQuery::default() };
     store.key_count() - store.list(&all).count
 }
@@ -81,7 +81,7 @@ pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> 
         MoveStep::Ready => import(&Import::is_ready),
         MoveStep::Released => gone(SlotState::Released),
         MoveStep::Activated => {
-            Some((map.owner(ownership.gained().first()?.0)?.id.clone(), me.clone()))
+            Some((map.owner(ownership.gained_slots().first()?.0)?.id.clone(), me.clone()))
         }
         MoveStep::Dropping => gone(SlotState::Dropping),
     }?;
@@ -123,8 +123,11 @@ pub(super) fn check_moves_ended(stores: &[Store]) -> Result<(), String> {
                 ));
             }
         }
-        if 0 < hidden_keys(store) {
-            return Err(format!("{me} has {} keys that it does not serve", hidden_keys(store)));
+        if 0 < unserved_key_count(store) {
+            return Err(format!(
+                "{me} has {} keys that it does not serve",
+                unserved_key_count(store)
+            ));
         }
     }
     Ok(())

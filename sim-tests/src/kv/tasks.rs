@@ -155,7 +155,7 @@ impl Task<Kv> for Operator {
                     Some(map) => cluster_of(&map.coordinator().id),
                     None => Cluster((asked.0 + 1) % self.clusters),
                 };
-                map.filter(|_| self.coordinator == asked).map_or(again, |map| self.change(map))
+                map.filter(|_| self.coordinator == asked).map_or(again, |map| self.change_map(map))
             }
             // The map alone does not show that a cluster is empty: it may have received slots that
             // the map does not show yet. So check its report too. Once the cluster has the map of
@@ -164,7 +164,11 @@ impl Task<Kv> for Operator {
                 let is_empty = |it: &Report| {
                     (it.epoch, it.slots_serving, it.keys) == (epoch, 0, 0) && it.import.is_none()
                 };
-                if report_in(input).as_ref().is_some_and(is_empty) { self.set(&map) } else { again }
+                if report_in(input).as_ref().is_some_and(is_empty) {
+                    self.send_map(&map)
+                } else {
+                    again
+                }
             }
             Stage::Setting if matches!(input, TaskInput::Answered(Ok(_))) => TaskStep::End,
             Stage::Setting => again,
@@ -173,7 +177,7 @@ impl Task<Kv> for Operator {
 }
 
 impl Operator {
-    fn change(&mut self, mut map: ShardMap) -> TaskStep<Kv> {
+    fn change_map(&mut self, mut map: ShardMap) -> TaskStep<Kv> {
         let epoch = map.epoch();
         match &self.intent {
             Intent::Plan(change) => match map.plan(change.clone()) {
@@ -193,11 +197,11 @@ impl Operator {
                 self.stage = Stage::Removing(map, epoch);
                 ask_for_report(cluster_of(id), epoch)
             }
-            _ => self.set(&map),
+            _ => self.send_map(&map),
         }
     }
 
-    fn set(&mut self, map: &ShardMap) -> TaskStep<Kv> {
+    fn send_map(&mut self, map: &ShardMap) -> TaskStep<Kv> {
         self.stage = Stage::Setting;
         let (cluster, text) = (member_id(self.coordinator), map.to_json().into());
         TaskStep::Ask(self.coordinator, Request::SetMap { cluster, text })

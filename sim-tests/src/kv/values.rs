@@ -29,7 +29,7 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
             if !is_written {
                 let (key, value) = read;
                 let what =
-                    format!("{value:?} was read from key {key:?}, but no put can have written it");
+                    format!("{value:?} was read from key {key:?}, but no valid put wrote it");
                 let checker = "I16 (values)";
                 return Err(Inconsistency { checker, what, operations: vec![operation.id] });
             }

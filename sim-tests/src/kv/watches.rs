@@ -51,7 +51,7 @@ struct Part {
 
 impl Watches {
     /// Lets the watches on this machine read its store, which may have changed.
-    pub fn store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
+    pub fn on_store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
         if self.watches.is_empty() && view.plan().cluster_of(machine) == Cluster(0) {
             let mut ranges =
                 vec![KeyRange::default(), KeyRange::with_prefix(b"k1"), KeyRange::of_key(b"k0")];
@@ -77,7 +77,7 @@ impl Watches {
 
     /// Moves the watches on this machine to the next machine, because the process ended or is
     /// paused.
-    pub fn machine_failed(&mut self, machine: Machine, plan: &Plan) {
+    pub fn on_machine_failed(&mut self, machine: Machine, plan: &Plan) {
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
             open.reconnect(plan);
         }
@@ -104,7 +104,8 @@ impl Watches {
                 let correct: Vec<&Event> = expected.iter().copied().filter(is_included).collect();
                 if events.iter().ne(correct.iter().copied()) {
                     let what = format!(
-                        "a watch of {:?} from {from} to {end} returned {events:?}, expected {correct:?}",
+                        "a watch of {:?} from {from} to {end} returned {events:?}, \
+                         expected {correct:?}",
                         watch.range()
                     );
                     let operations = Vec::new();
@@ -161,7 +162,7 @@ impl OpenWatch {
     fn reconnect(&mut self, plan: &Plan) {
         let machines = plan.machines_of(plan.cluster_of(self.machine));
         let next = machines.cycle().skip_while(|it| *it != self.machine).nth(1);
-        self.machine = next.expect("the machine is one of its cluster");
+        self.machine = next.expect("the machine belongs to its cluster");
     }
 }
 
@@ -210,9 +211,9 @@ mod tests {
     fn watches_begin_in_the_first_cluster() {
         let view = Stopped(Plan { clusters: 2, voters: 1, ..Plan::default() });
         let mut watches = Watches::default();
-        watches.store_changed(Machine(1), &view);
+        watches.on_store_changed(Machine(1), &view);
         assert!(watches.watches.is_empty());
-        watches.store_changed(Machine(0), &view);
+        watches.on_store_changed(Machine(0), &view);
         assert!(watches.watches.iter().all(|open| open.machine == Machine(0)));
         assert_eq!(watches.watches.len(), 5);
     }

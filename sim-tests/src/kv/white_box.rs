@@ -62,7 +62,7 @@ pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
             Effect::Earlier(answer) => (answer, false),
             Effect::None => continue,
         };
-        let origin = origins.origin_of(entry, &command)?;
+        let origin = origins.take_origin(entry, &command)?;
         let answer = answer_to(&origin.request, answer);
         if let Some((given, at)) = origin.answered()
             && at == entry.at
@@ -287,13 +287,13 @@ impl<'a> EntryOrigins<'a> {
 
     /// The operation from which this entry comes. An operation without a retry key has at most one
     /// entry.
-    fn origin_of(
+    fn take_origin(
         &mut self,
         entry: &LoggedCommand,
         command: &LogCommand,
     ) -> Result<&'a Operation, Inconsistency> {
         let LoggedCommand { at: index, applied, .. } = entry;
-        let no_operation = |what: String, operations: Vec<OpId>| {
+        let entry_error = |what: String, operations: Vec<OpId>| {
             Err(Inconsistency { checker: NAME, what: format!("entry {index} {what}"), operations })
         };
         let content = content_of_entry(command);
@@ -302,10 +302,10 @@ impl<'a> EntryOrigins<'a> {
                 origin
             }
             Some(other) => {
-                let what = format!("was answered to this operation, but holds {command:?}");
-                return no_operation(what, vec![other.id]);
+                let what = format!("is in this operation's answer, but holds {command:?}");
+                return entry_error(what, vec![other.id]);
             }
-            None => match self.unanswered(&content) {
+            None => match self.take_unanswered_write(&content) {
                 Some(origin) => origin,
                 None => {
                     // Report all operations with this content. Probably one of them was applied
@@ -314,19 +314,19 @@ impl<'a> EntryOrigins<'a> {
                     let operations = operations
                         .filter(|it| content_of_request(&it.request).as_ref() == Some(&content));
                     let what = format!("belongs to no operation that may take effect: {command:?}");
-                    return no_operation(what, operations.map(|it| it.id).collect());
+                    return entry_error(what, operations.map(|it| it.id).collect());
                 }
             },
         };
         if applied.order < origin.begin.order {
-            return no_operation("was applied before it was requested".to_owned(), vec![origin.id]);
+            return entry_error("was applied before it was requested".to_owned(), vec![origin.id]);
         }
         Ok(origin)
     }
 
     /// Finds the origin of an entry whose index appears in no answer. The origin is a write with
     /// this content that has a retry key or an unknown outcome.
-    fn unanswered(&mut self, content: &WriteContent) -> Option<&'a Operation> {
+    fn take_unanswered_write(&mut self, content: &WriteContent) -> Option<&'a Operation> {
         match self.repeatable.get(content) {
             Some(operation) => Some(operation),
             None => self.unknown.get_mut(content)?.pop_front(),

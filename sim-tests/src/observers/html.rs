@@ -121,7 +121,7 @@ impl Page {
         let end = micros(summary.ended);
         for copy in std::mem::take(&mut data.in_flight).into_values() {
             let arrives = copy.arrives.min(end);
-            data.record_message(&copy, arrives, "under way");
+            data.record_message(&copy, arrives, "in flight");
         }
         for op in std::mem::take(&mut data.open_ops).into_values() {
             let OpenOp { client, to, begun, text } = op;
@@ -129,7 +129,7 @@ impl Page {
         }
         let failure = summary.failure.as_ref().map(|Violation { rule, what }| {
             let (name, words) = (format!("{rule:?}"), rule.what());
-            let machine = machine_in(what);
+            let machine = first_machine_named(what);
             json!({ "rule": name, "words": words, "what": what, "time": end, "machine": machine })
         });
         let data = json!({
@@ -296,17 +296,17 @@ fn loss_text(why: Loss) -> &'static str {
     match why {
         Loss::Link => "lost by the link",
         Loss::Cut => "the link is cut",
-        Loss::Down => "no node runs there",
+        Loss::Down => "the receiver is down",
         Loss::Reset => "the connection broke",
         Loss::Full => "the queue is full",
         Loss::Malformed => "refused by the codec",
-        Loss::Foreign => "for another node or cluster",
+        Loss::Foreign => "meant for another node or cluster",
     }
 }
 
 /// The first machine mentioned in the text of a violation. The last hex digit of a node id such as
 /// `n2` is the number of its machine, even after a disk wipe has given the node a new id.
-fn machine_in(what: &str) -> Option<u64> {
+fn first_machine_named(what: &str) -> Option<u64> {
     let mut words = what.split(|c: char| !c.is_alphanumeric());
     words.find_map(|word| {
         let digits = word.strip_prefix(['n', 'm'])?;
@@ -326,10 +326,10 @@ mod tests {
 
     #[test]
     fn the_machine_of_a_violation_is_found() {
-        assert_eq!(machine_in("n2@3 commits 5@2 by count"), Some(1));
-        assert_eq!(machine_in("leader n13 dropped 4@1"), Some(2));
-        assert_eq!(machine_in("nodes have different states at index 9"), None);
-        assert_eq!(machine_in("a change was made by m3"), Some(2));
+        assert_eq!(first_machine_named("n2@3 commits 5@2 by count"), Some(1));
+        assert_eq!(first_machine_named("leader n13 dropped 4@1"), Some(2));
+        assert_eq!(first_machine_named("nodes have different states at index 9"), None);
+        assert_eq!(first_machine_named("a change was made by m3"), Some(2));
     }
 
     #[test]

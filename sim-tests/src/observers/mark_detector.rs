@@ -56,7 +56,7 @@ struct MachineState {
     /// offset at which the chunk ended.
     last_chunk: (LogPosition, u64),
     /// Whether the sender of the last pre-vote request had an older log than this node.
-    asked_with_older_log: bool,
+    asker_has_older_log: bool,
 }
 
 impl<A: App> Observer<A> for MarkDetector {
@@ -95,16 +95,16 @@ impl MarkDetector {
         let raft = view.replica(machine).map(|replica| replica.raft());
         match (event, raft) {
             (MachineEvent::Delivered { message, .. }, Some(raft)) => {
-                self.delivered(machine, message, raft);
+                self.on_delivery(machine, message, raft);
             }
-            (MachineEvent::Stepped, Some(raft)) => self.stepped(machine, raft, view),
-            (MachineEvent::Sent(message), Some(raft)) => self.sent(machine, message, raft),
-            (MachineEvent::WriteIssued(write), _) => self.issued(machine, write, view),
-            (MachineEvent::Persisted(writes), _) => self.persisted(machine, writes),
+            (MachineEvent::Stepped, Some(raft)) => self.on_step(machine, raft, view),
+            (MachineEvent::Sent(message), Some(raft)) => self.on_send(machine, message, raft),
+            (MachineEvent::WriteIssued(write), _) => self.on_write(machine, write, view),
+            (MachineEvent::Persisted(writes), _) => self.on_sync(machine, writes),
             (MachineEvent::Started { node, recovered }, _) => {
-                self.started(machine, *node, *recovered);
+                self.on_start(machine, *node, *recovered);
             }
-            (MachineEvent::Crashed, _) => self.crashed(machine),
+            (MachineEvent::Crashed, _) => self.on_crash(machine),
             (MachineEvent::Exited(Exit::Storage(_)), _) => {
                 let leads = self.machine_state(machine).role == Some(RoleName::Leader);
                 let (leader, follower) = (Mark::LeaderDiskFailed, Mark::FollowerDiskFailed);
@@ -132,13 +132,13 @@ impl MarkDetector {
     }
 
     /// The replica is about to process this message.
-    fn delivered(&mut self, to: Machine, message: &Message, raft: &Raft) {
+    fn on_delivery(&mut self, to: Machine, message: &Message, raft: &Raft) {
         let Message { from, term, body, .. } = message;
         let (ours, log) = (raft.term(), raft.log());
         let has_older_log = |last: &LogPosition| is_older(*last, log.last());
         match body {
             Body::PreVote { last } => {
-                self.machine_state(to).asked_with_older_log = has_older_log(last)
+                self.machine_state(to).asker_has_older_log = has_older_log(last)
             }
             Body::PreVoteReply { .. } => {}
             _ => self.hit_if(Mark::OlderTermArrived, *term < ours),
@@ -186,14 +186,14 @@ impl MarkDetector {
                     std::mem::replace(&mut self.machine_state(to).last_chunk, (meta.position, end));
                 let is_repeated =
                     last_position == meta.position && 0 < *offset && *offset < last_end;
-                self.hit_if(Mark::PieceRepeated, is_repeated);
+                self.hit_if(Mark::ChunkRepeated, is_repeated);
             }
             Body::TimeoutNow { .. } => self.marks.hit(Mark::ToldToCampaign),
             _ => {}
         }
     }
 
-    fn stepped<A: App>(&mut self, machine: Machine, raft: &Raft, view: &dyn View<A>) {
+    fn on_step<A: App>(&mut self, machine: Machine, raft: &Raft, view: &dyn View<A>) {
         let (role, term, log) = (raft.role_name(), raft.term(), raft.log());
         let cluster = view.plan().cluster_of(machine);
         let machine_state = self.machine_state(machine);
@@ -230,14 +230,14 @@ impl MarkDetector {
         self.hit_if(Mark::AppliedAheadOfDisk, log.durable() < log.applied());
     }
 
-    fn sent(&mut self, machine: Machine, message: &Message, raft: &Raft) {
+    fn on_send(&mut self, machine: Machine, message: &Message, raft: &Raft) {
         match &message.body {
             Body::PreVoteReply { granted: false, .. } => {
-                let asked_with_older_log = self.machine_state(machine).asked_with_older_log;
-                self.hit_if(Mark::PreVoteRefusedByLog, asked_with_older_log);
+                let asker_has_older_log = self.machine_state(machine).asker_has_older_log;
+                self.hit_if(Mark::PreVoteRefusedByLog, asker_has_older_log);
                 self.hit_if(
                     Mark::PreVoteRefusedByLeader,
-                    !asked_with_older_log && raft.leader().is_some(),
+                    !asker_has_older_log && raft.leader().is_some(),
                 );
             }
             // `prev` is 0 in the reply to an append of an older term, which says nothing about the
@@ -246,14 +246,14 @@ impl MarkDetector {
                 if Index::ZERO < *prev =>
             {
                 let short = raft.log().last().index < *prev;
-                let (too_short, other) = (Mark::AppendRefusedShort, Mark::AppendRefusedOther);
+                let (too_short, other) = (Mark::AppendRefusedShort, Mark::AppendRefusedConflict);
                 self.marks.hit(if short { too_short } else { other });
             }
             _ => {}
         }
     }
 
-    fn issued<A: App>(&mut self, machine: Machine, write: &Write, view: &dyn View<A>) {
+    fn on_write<A: App>(&mut self, machine: Machine, write: &Write, view: &dyn View<A>) {
         let me = view.node(machine);
         let is_learner = view
             .replica(machine)
@@ -286,7 +286,7 @@ impl MarkDetector {
         self.hit_if(Mark::LearnerCaughtUp, is_learner && installs);
     }
 
-    fn persisted(&mut self, machine: Machine, writes: &[Write]) {
+    fn on_sync(&mut self, machine: Machine, writes: &[Write]) {
         let machine_state = self.machine_state(machine);
         for write in writes {
             machine_state.has_unreported_sync |= !write.entries.is_empty();
@@ -306,7 +306,7 @@ impl MarkDetector {
         }
     }
 
-    fn crashed(&mut self, machine: Machine) {
+    fn on_crash(&mut self, machine: Machine) {
         let machine_state = self.machine_state(machine);
         let leads = machine_state.role == Some(RoleName::Leader);
         let (sync_unreported, vote, receiving) = (
@@ -321,7 +321,7 @@ impl MarkDetector {
     }
 
     /// A process has started: it knows only what its disk holds.
-    fn started(&mut self, machine: Machine, node: NodeId, recovered: Option<&Recovered>) {
+    fn on_start(&mut self, machine: Machine, node: NodeId, recovered: Option<&Recovered>) {
         let machine_state = self.machine_state(machine);
         let (before, issued, durable) =
             (machine_state.node, machine_state.issued, machine_state.durable);

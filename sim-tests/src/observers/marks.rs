@@ -212,8 +212,8 @@ described_enum! {
     /// an append was refused: the log was too short
     AppendRefusedShort,
     /// an append was refused: the log had a conflicting entry
-    AppendRefusedOther,
-    /// an append repeated entries that were there already
+    AppendRefusedConflict,
+    /// an append repeated entries that the log already had
     AppendRepeated,
     /// an append had a commit index beyond its own last entry
     CommitAheadOfAppend,
@@ -231,8 +231,8 @@ described_enum! {
     CommittedEntryContradicted,
     /// a second node claimed to lead a term
     SecondLeaderClaimed,
-    /// a piece of a snapshot arrived twice
-    PieceRepeated,
+    /// a snapshot chunk arrived twice
+    ChunkRepeated,
     /// a snapshot arrived that was no longer needed
     SnapshotTooLate,
     /// a learner was caught up by a snapshot

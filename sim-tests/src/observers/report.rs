@@ -45,7 +45,7 @@ impl Report {
         self.cpu += cpu;
         self.spans.push(span);
         for fault in plan.faults.iter().filter(|fault| fault.at <= span) {
-            *self.faults.entry(class_of(&fault.what)).or_default() += 1;
+            *self.faults.entry(kind_of(&fault.what)).or_default() += 1;
         }
         self.ops += summary.counts.ops;
         self.acknowledged += summary.counts.writes_acknowledged;
@@ -72,7 +72,7 @@ impl Report {
     }
 
     /// The coverage goals that these runs missed. Meaningful only for many seeds.
-    pub fn shortcomings(&self) -> Vec<String> {
+    pub fn coverage_gaps(&self) -> Vec<String> {
         let missing = self.marks.missing().into_iter();
         let mut short: Vec<String> = missing.map(|it| format!("never: {}", it.what())).collect();
         if 2 * self.busy_seeds < self.seeds {
@@ -147,7 +147,7 @@ fn hours(span: Duration) -> f64 {
 }
 
 /// The kind of a fault as it is written in a plan, such as `slow-disk`.
-fn class_of(fault: &Fault) -> String {
+fn kind_of(fault: &Fault) -> String {
     fault.to_string().split(' ').next().unwrap_or_default().to_owned()
 }
 
@@ -164,7 +164,7 @@ mod tests {
         let mut plan = generate(7);
         plan.faults.retain(|fault| fault.at < Duration::from_secs(10));
         plan.fault_phase = Duration::from_secs(10);
-        let classes: Vec<String> = plan.faults.iter().map(|it| class_of(&it.what)).collect();
+        let classes: Vec<String> = plan.faults.iter().map(|it| kind_of(&it.what)).collect();
         let summary = run::<Kv>(plan.clone());
         assert_eq!(summary.failure, None);
         report.add(&plan, summary.clone(), Duration::from_millis(3));
@@ -173,7 +173,7 @@ mod tests {
         report.add_nondeterministic(&plan);
         assert_eq!((report.seeds, report.failed_seeds()), (2, 1));
         assert_eq!(report.nondeterministic, [7]);
-        assert!(report.shortcomings().iter().any(|what| what.starts_with("never: ")));
+        assert!(report.coverage_gaps().iter().any(|what| what.starts_with("never: ")));
         let mut text = Vec::new();
         report.print(Duration::from_secs(1), &mut text).expect("writing to memory cannot fail");
         let text = String::from_utf8(text).expect("the report is UTF-8");

@@ -88,7 +88,7 @@ pub(super) fn line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Opt
             OpEnd::Unknown => format!("c{client} {op} ended: unknown"),
         },
         TraceEvent::Held { machine, request, .. } => {
-            format!("{machine} holds a request during a move: {request:?}")
+            format!("{machine} delays a request until a move ends: {request:?}")
         }
         TraceEvent::TaskStep { machine, step } => {
             let who = machine.map_or("the operator".to_owned(), |it| it.to_string());
@@ -107,14 +107,16 @@ pub(super) fn line<A: App>(event: &TraceEvent<'_, A>, view: &dyn View<A>) -> Opt
             let machines: Vec<String> = quorum.iter().map(|it| it.to_string()).collect();
             format!("the faults are over, and {} have to serve again", machines.join(" "))
         }
-        TraceEvent::End => "the end".to_owned(),
+        TraceEvent::End => "the run ends".to_owned(),
     })
 }
 
 /// What happened on a machine, without the name of the machine.
 fn machine_event_text(event: &MachineEvent<'_>) -> Option<String> {
     Some(match event {
-        MachineEvent::Started { node, recovered: None } => format!("starts as {node}, fresh"),
+        MachineEvent::Started { node, recovered: None } => {
+            format!("starts as {node}, without a cluster")
+        }
         MachineEvent::Started { node, recovered: Some(it) } => {
             let last = it.entries.last().map_or(it.log_start, |entry| entry.position);
             let snapshot = it.snapshot.as_ref().map(|meta| format!(", snapshot {}", meta.position));
@@ -138,7 +140,7 @@ fn machine_event_text(event: &MachineEvent<'_>) -> Option<String> {
                 text += &format!(" term {} vote {:?}", hard_state.term, hard_state.vote);
             }
             if let Some(from) = write.truncate_from {
-                text += &format!(" cut from {from}");
+                text += &format!(" truncate from {from}");
             }
             if let (Some(first), Some(last)) = (write.entries.first(), write.entries.last()) {
                 text += &format!(" append {first}..{last}");
@@ -168,7 +170,7 @@ fn seconds(time: Time) -> String {
 fn snapshot_write_text(operation: &SnapshotWrite) -> String {
     match operation {
         SnapshotWrite::Chunk { meta, offset, data } => {
-            format!("piece {}+{} of snapshot {}", offset, data.len(), meta.position)
+            format!("chunk {}+{} of snapshot {}", offset, data.len(), meta.position)
         }
         SnapshotWrite::Install(meta) => format!("install snapshot {}", meta.position),
         SnapshotWrite::Mark(meta) => format!("mark snapshot {}", meta.position),

@@ -430,11 +430,11 @@ impl Fault {
         }
         let mut text = self.to_json();
         visit(&mut text, &mut edit);
-        Fault::deserialize(text).expect("the edited text is a fault")
+        Fault::deserialize(text).expect("the edited JSON is still a valid fault")
     }
 
     fn to_json(self) -> Value {
-        serde_json::to_value(self).expect("every fault has a text")
+        serde_json::to_value(self).expect("every fault can be serialized")
     }
 }
 

@@ -127,7 +127,7 @@ fn faults<'a>(plan: &'a Plan, classes: &Classes, damageable: MachineSet) -> Vec<
         let mut rng = Rng::stream(plan.seed, name, 0);
         let count = if is_on { rng.log_uniform(1, count_max) } else { 0 };
         let mut one = |_| {
-            let at = rng.span(Duration::from_millis(1), plan.fault_phase);
+            let at = rng.uniform_duration(Duration::from_millis(1), plan.fault_phase);
             Timed { at, what: make(&maker, &mut rng) }
         };
         (0..count).map(&mut one).collect::<Vec<_>>()
@@ -280,7 +280,7 @@ fn disk_latency(rng: &mut Rng) -> DiskLatency {
 fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp>> {
     let clients = rng.range(3..11);
     let keys = rng.log_uniform(2, 40);
-    let every = rng.span(Duration::from_millis(36), Duration::from_millis(50));
+    let every = rng.uniform_duration(Duration::from_millis(36), Duration::from_millis(50));
     let large = rng.below(4) == 0;
     let writes = rng.range(30..80);
     let mut ops = Vec::new();
@@ -310,7 +310,7 @@ fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp
         let key = rng.below(keys) as u16;
         let what = ClientOp { client, via, kind, key, size: size as u32, timeout };
         ops.push(Timed { at, what });
-        at += rng.span(Duration::ZERO, every * 2);
+        at += rng.uniform_duration(Duration::ZERO, every * 2);
     }
     ops
 }
@@ -397,11 +397,12 @@ impl FaultMaker<'_> {
             // Delay duplicates so long that they arrive in a later term, or after a restart.
             quality.duplicate_ppm = quality.duplicate_ppm.max(50_000);
             quality.duplicate_delay_max =
-                rng.span(self.plan.fault_phase / 4, self.plan.fault_phase * 2);
+                rng.uniform_duration(self.plan.fault_phase / 4, self.plan.fault_phase * 2);
         }
         if rng.below(4) == 0 {
             // An intercontinental link: high latency and limited bandwidth.
-            quality.delay_min = rng.span(Duration::from_millis(25), Duration::from_millis(150));
+            quality.delay_min =
+                rng.uniform_duration(Duration::from_millis(25), Duration::from_millis(150));
             quality.delay_max = quality.delay_min * 5 / 4;
             quality.bytes_per_second = rng.log_uniform(5_000, 5_000_000);
             quality.queue_bytes_max = quality.bytes_per_second * rng.log_uniform(1, 50) / 10;

@@ -60,15 +60,15 @@ fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let every = rng.log_uniform_duration(Duration::from_secs(2), Duration::from_secs(12));
     let mut lines = Vec::new();
     let mut add = |at, change| lines.push(Timed { at, what: Fault::ShardMap { change } });
-    let mut at = rng.span(Duration::from_secs(2), Duration::from_secs(8));
+    let mut at = rng.uniform_duration(Duration::from_secs(2), Duration::from_secs(8));
     if plan.moves.last_joins_later {
         add(at, MapChange::Add(Cluster(plan.clusters - 1)));
     }
     while at < plan.fault_phase {
-        at += rng.span(Duration::ZERO, every * 2);
+        at += rng.uniform_duration(Duration::ZERO, every * 2);
         let cluster = *rng.pick(&clusters);
         let soon = at + rng.log_uniform_duration(Duration::from_millis(5), Duration::from_secs(2));
-        let later = soon + rng.span(Duration::from_secs(1), Duration::from_secs(12));
+        let later = soon + rng.uniform_duration(Duration::from_secs(1), Duration::from_secs(12));
         let weight = MapChange::Weight(cluster, rng.log_uniform(1, 16) as u32);
         match rng.below(10) {
             0..=2 => {
@@ -108,7 +108,7 @@ fn move_faults(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let count = if rng.below(4) == 0 { 0 } else { rng.log_uniform(4, 30) };
     let clusters: Vec<Cluster> = plan.clusters().collect();
     let one = |_| {
-        let at = rng.span(Duration::from_secs(1), plan.fault_phase);
+        let at = rng.uniform_duration(Duration::from_secs(1), plan.fault_phase);
         let lasts = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(10));
         let cluster = *rng.pick(&clusters);
         let what = match rng.below(8) {

@@ -301,7 +301,7 @@ impl Plan {
         refused_fault.or_else(|| {
             self.ops.iter().find_map(|Timed { at, what: ClientOp { client, via, .. } }| {
                 let missing = via.filter(|via| self.machine_count() <= via.0)?;
-                Some(format!("there is no {missing}: client {client} asks it at {at:?}"))
+                Some(format!("there is no {missing}: client {client} uses it at {at:?}"))
             })
         })
     }

@@ -47,7 +47,7 @@ impl Scenarios<'_> {
     pub(super) fn draw(&self, rng: &mut Rng, count: u64) -> PlanLines {
         let mut lines = PlanLines::default();
         for _ in 0..count {
-            let at = rng.span(Duration::from_secs(2), self.plan.fault_phase * 9 / 10);
+            let at = rng.uniform_duration(Duration::from_secs(2), self.plan.fault_phase * 9 / 10);
             // With a single voter, prefer the scenario in which more nodes join.
             let grows = self.plan.voters == 1 && 1 < self.plan.spares && rng.coin();
             match if grows { 14 } else { rng.below(16) } {
@@ -75,7 +75,8 @@ impl Scenarios<'_> {
             let duplicate_delay_max = timeout * rng.range(1..6) as u32;
             // With long delays, entries sent before the cut may reach many nodes, while their
             // acknowledgements are lost.
-            let delay_max = LinkQuality::GOOD.delay_max + rng.span(Duration::ZERO, timeout / 6);
+            let delay_max =
+                LinkQuality::GOOD.delay_max + rng.uniform_duration(Duration::ZERO, timeout / 6);
             let quality =
                 LinkQuality { duplicate_ppm, duplicate_delay_max, delay_max, ..LinkQuality::GOOD };
             let (before, lasts) = (at.saturating_sub(timeout * 4), timeout * 8);
@@ -83,13 +84,13 @@ impl Scenarios<'_> {
         }
         let shape = rng.below(4);
         let lasts = match shape {
-            0 => rng.span(timeout * 3 / 2, timeout * 3),
-            _ => rng.span(timeout, timeout * 4),
+            0 => rng.uniform_duration(timeout * 3 / 2, timeout * 3),
+            _ => rng.uniform_duration(timeout, timeout * 4),
         };
         if rng.below(3) == 0 {
             // When the cut ends, the old leader may still have several unsynced writes. The new
             // leader then truncates their entries.
-            let (target, by) = (Target::Leader, rng.span(timeout / 4, lasts));
+            let (target, by) = (Target::Leader, rng.uniform_duration(timeout / 4, lasts));
             lines.fault(at, Fault::SlowDisk { target, by, lasts });
         }
         let links = Links::Around(Target::Leader);
@@ -141,7 +142,7 @@ impl Scenarios<'_> {
                 loss: CrashLoss::Some,
             };
             let (target, moment) = (Target::Leader, Moment::ChangingVoters);
-            let soon = at + rng.span(Duration::ZERO, timeout * 6);
+            let soon = at + rng.uniform_duration(Duration::ZERO, timeout * 6);
             lines.fault(soon, Fault::Triggered { target, moment, lasts: timeout * 12, effect });
         }
         self.burst(rng, (at, timeout * 12), timeout / 20, (90, timeout * 3), lines);
@@ -151,12 +152,12 @@ impl Scenarios<'_> {
     /// old answers of its followers together with newer requests.
     fn paused_leader(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let (timeout, heartbeat) = (self.timeout(), self.plan.settings.heartbeat);
-        let delay_min = rng.span(Duration::from_micros(50), heartbeat / 4);
-        let delay_max = delay_min + rng.span(Duration::from_micros(100), heartbeat);
+        let delay_min = rng.uniform_duration(Duration::from_micros(50), heartbeat / 4);
+        let delay_max = delay_min + rng.uniform_duration(Duration::from_micros(100), heartbeat);
         let quality = LinkQuality { delay_min, delay_max, ..LinkQuality::GOOD };
         let lasts = timeout * 6;
         lines.fault(at.saturating_sub(timeout), Fault::Links { links: Links::All, quality, lasts });
-        let lasts = rng.span(timeout * 2, timeout * 4);
+        let lasts = rng.uniform_duration(timeout * 2, timeout * 4);
         let target = Target::Leader;
         lines.fault(at, Fault::Pause { target, lasts });
         let links = Links::Around(target);
@@ -194,7 +195,7 @@ impl Scenarios<'_> {
             }
             // The follower's disk hangs when the first chunks arrive.
             1 => {
-                let by = rng.span(timeout, timeout * 12);
+                let by = rng.uniform_duration(timeout, timeout * 12);
                 lines.fault(back, Fault::SlowDisk { target: follower, by, lasts: timeout * 3 });
             }
             _ => {}
@@ -219,7 +220,7 @@ impl Scenarios<'_> {
         if victim.is_some() {
             // The snapshot that the follower has just received is damaged. Only an older one is
             // left.
-            let soon = back + rng.span(timeout / 2, timeout * 4);
+            let soon = back + rng.uniform_duration(timeout / 2, timeout * 4);
             let (rot, file) = (Rot::Flip, FileKind::Snapshot);
             lines.fault(soon, Fault::Rot { target: follower, rot, file });
             let (down, loss) = (Duration::from_millis(50), CrashLoss::Nothing);
@@ -272,7 +273,8 @@ impl Scenarios<'_> {
             then += Duration::from_millis(3);
         }
         let target = Target::Machine(victim);
-        let crashes_at = at + rng.span(Duration::from_millis(10), Duration::from_millis(60));
+        let crashes_at =
+            at + rng.uniform_duration(Duration::from_millis(10), Duration::from_millis(60));
         let (down, loss) = (Duration::from_secs(1), CrashLoss::Nothing);
         lines.fault(crashes_at, Fault::Crash { target, down, after_disk_ops: 0, loss });
         let (rot, file) = (Rot::Flip, FileKind::Wal);
@@ -299,9 +301,10 @@ impl Scenarios<'_> {
         let burst = rng.log_uniform_duration(Duration::from_millis(2), Duration::from_millis(60));
         self.burst(rng, (at, burst), burst / 60, (100, timeout * 3), lines);
         for machine in self.plan.machines() {
-            let (target, down) = (Target::Machine(machine), rng.span(timeout / 8, timeout));
+            let (target, down) =
+                (Target::Machine(machine), rng.uniform_duration(timeout / 8, timeout));
             let (after_disk_ops, loss) = (rng.range(1..4) as u8, CrashLoss::Some);
-            let at = at + burst + rng.span(Duration::ZERO, Duration::from_millis(2));
+            let at = at + burst + rng.uniform_duration(Duration::ZERO, Duration::from_millis(2));
             lines.fault(at, Fault::Crash { target, down, after_disk_ops, loss });
         }
     }
@@ -327,19 +330,19 @@ impl Scenarios<'_> {
                 _ => OpKind::Get,
             };
             let key = FIRST_KEY + u16::from(number);
-            let timeout = rng.span(timeout_max / 8, timeout_max);
+            let timeout = rng.uniform_duration(timeout_max / 8, timeout_max);
             let client = FIRST_CLIENT + number;
             let size = rng.range(1..64) as u32;
             let what = ClientOp { client, via, kind, key, size, timeout };
             lines.ops.push(Timed { at, what });
-            at += rng.span(Duration::ZERO, every * 2);
+            at += rng.uniform_duration(Duration::ZERO, every * 2);
         }
     }
 
     /// An operator asks every node to take a snapshot.
     fn request_snapshots(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         for machine in self.plan.machines() {
-            let at = at + rng.span(Duration::ZERO, self.timeout() / 4);
+            let at = at + rng.uniform_duration(Duration::ZERO, self.timeout() / 4);
             lines.fault(at, Fault::Snapshot { target: Target::Machine(machine) });
         }
     }

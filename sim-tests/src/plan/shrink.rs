@@ -36,14 +36,14 @@ const SEEDS_FOR_FEW_LINES: u64 = 6;
 const FEW_LINES: usize = 200;
 
 /// Shrinks a failing plan. `run` runs a plan, and returns its violation (if any) and its simulated
-/// duration. When `is_over` returns true, shrinking stops and returns the smallest plan so far.
+/// duration. When `is_time_up` returns true, shrinking stops and returns the smallest plan so far.
 /// Returns `None` if the plan does not fail.
 pub fn shrink(
     plan: &Plan,
     run: impl FnMut(&Plan) -> (Option<Violation>, Duration),
-    is_over: impl FnMut() -> bool,
+    is_time_up: impl FnMut() -> bool,
 ) -> Option<Shrunk> {
-    let mut shrinker = Shrinker { run, is_over, runs: 1 };
+    let mut shrinker = Shrinker { run, is_time_up, runs: 1 };
     let (violation, ended) = (shrinker.run)(plan);
     let mut best = Best { plan: plan.clone(), violation: violation?, ended };
     loop {
@@ -55,7 +55,7 @@ pub fn shrink(
         shrinker.remove_lines(&mut best, |plan| &mut plan.faults);
         shrinker.cut_end(&mut best);
         shrinker.reduce_numbers(&mut best);
-        if before == best.plan || (shrinker.is_over)() {
+        if before == best.plan || (shrinker.is_time_up)() {
             let Best { plan, violation, .. } = best;
             return Some(Shrunk { plan, violation, runs: shrinker.runs });
         }
@@ -71,7 +71,7 @@ struct Best {
 
 struct Shrinker<Run, Over> {
     run: Run,
-    is_over: Over,
+    is_time_up: Over,
     runs: u64,
 }
 
@@ -89,7 +89,7 @@ where
         let lines = candidate.faults.len() + candidate.ops.len();
         let seeds = if lines <= FEW_LINES { SEEDS_FOR_FEW_LINES } else { SEEDS_FOR_MANY_LINES };
         for offset in 0..seeds {
-            if (self.is_over)() {
+            if (self.is_time_up)() {
                 return false;
             }
             let plan = Plan { seed: best.plan.seed.wrapping_add(offset), ..candidate.clone() };
@@ -160,7 +160,7 @@ where
                 if !self.attempt(best, plan) {
                     from += block;
                 }
-                if (self.is_over)() {
+                if (self.is_time_up)() {
                     return;
                 }
             }

@@ -76,14 +76,14 @@ impl FromStr for Plan {
             * (u32::from(plan.voters) + u32::from(plan.learners) + u32::from(plan.spares));
         if !is_one_cluster_valid || !(1..=CLUSTERS_MAX).contains(&plan.clusters) {
             return Err(format!(
-                "a plan has 1 to {CLUSTERS_MAX} clusters of 1 to 7 voters and 0 to 2 learners"
+                "a plan needs 1 to {CLUSTERS_MAX} clusters of 1 to 7 voters and 0 to 2 learners"
             ));
         }
         if u32::from(MACHINES_MAX) < machines {
-            return Err(format!("a plan has at most {MACHINES_MAX} machines, not {machines}"));
+            return Err(format!("a plan allows at most {MACHINES_MAX} machines, not {machines}"));
         }
         if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
-            return Err("a plan has 4 to 8 slot bits, and at least one slot per move".to_owned());
+            return Err("a plan needs 4 to 8 slot bits and at least one slot per move".to_owned());
         }
         Ok(Plan { faults, ops, ..plan })
     }
@@ -195,7 +195,7 @@ mod tests {
         for seed in 0..300 {
             let plan = generate(seed);
             let read: Plan = plan.to_string().parse().unwrap_or_else(|why| panic!("{seed}: {why}"));
-            assert!(read == plan, "seed {seed} reads as another plan");
+            assert!(read == plan, "seed {seed}: the parsed plan differs");
         }
     }
 
@@ -245,7 +245,7 @@ mod tests {
         );
         assert_eq!(
             refusal(r#""client":0,"request":"get","key":1,"size":1,"timeout":"1s","via":"m4""#),
-            "there is no m4: client 0 asks it at 1s"
+            "there is no m4: client 0 uses it at 1s"
         );
     }
 

@@ -12,14 +12,14 @@ use raft_core::membership::Membership;
 use raft_core::message::{AppendResult, Body, Message};
 use raft_core::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
 
-use crate::checkers::invariants::cluster::TERM_JUMP;
+use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
 use crate::rng::Rng;
 
 /// An id that no member has.
 const NO_MEMBER: NodeId = NodeId(0xbad);
 
 /// An index beyond the end of any log.
-const FAR: u64 = 1 << 40;
+const HUGE_INDEX: u64 = 1 << 40;
 
 /// Makes an invalid variant of `message`, which has just arrived and has not been processed by
 /// `raft` yet. Returns `None` if there is no such variant.
@@ -29,7 +29,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         // An absurdly high term: a node that accepted it might run out of terms for later
         // elections. The codec refuses `u64::MAX`, and the node has to ignore the other two values.
         let ours = raft.term().max(message.term).0;
-        invalid.term = Term(*rng.pick(&[ours + 2 * TERM_JUMP, 1 << 62, u64::MAX]));
+        invalid.term = Term(*rng.pick(&[ours + 2 * TERM_JUMP_MAX, 1 << 62, u64::MAX]));
         return Some(invalid);
     }
     if message.body.is_reply() && rng.below(4) == 0 {
@@ -46,7 +46,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         Body::Append { prev, entries, .. } => match rng.below(3) {
             // The append contradicts a committed entry.
             0 => {
-                *prev = contradicting(raft, message.term)?;
+                *prev = conflicting_position(raft, message.term)?;
                 entries.clear();
             }
             // Terms go back from one entry to the next.
@@ -70,15 +70,15 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         Body::AppendReply { result } => {
             let hint = LogPosition::ORIGIN;
             *result = match rng.below(3) {
-                0 => AppendResult::Conflict { prev: Index(FAR), hint },
+                0 => AppendResult::Conflict { prev: Index(HUGE_INDEX), hint },
                 // The follower rejects entries that it has already acknowledged.
                 1 => AppendResult::Conflict { prev: Index::ZERO, hint },
-                _ => AppendResult::Matched(Index(FAR)),
+                _ => AppendResult::Matched(Index(HUGE_INDEX)),
             };
         }
         Body::HeartbeatReply { round, matched, received, .. } => match rng.below(3) {
-            0 => *round += FAR,
-            1 => *matched = Index(FAR),
+            0 => *round += HUGE_INDEX,
+            1 => *matched = Index(HUGE_INDEX),
             _ => *received = Index(u64::MAX),
         },
         Body::InstallSnapshot { meta, offset, data } => match rng.below(4) {
@@ -96,10 +96,11 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
             if rng.coin() {
                 *next_offset = Some(u64::MAX);
             } else {
-                (*position, *next_offset) = (LogPosition::new(Index(FAR), message.term), None);
+                (*position, *next_offset) =
+                    (LogPosition::new(Index(HUGE_INDEX), message.term), None);
             }
         }
-        Body::TimeoutNow { last } => last.index = Index(FAR),
+        Body::TimeoutNow { last } => last.index = Index(HUGE_INDEX),
         // An answer to a request that was never sent: no request has an id this large.
         Body::ReadIndexReply { .. } => invalid.id |= 1 << 63,
         Body::PreVote { .. }
@@ -113,7 +114,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
 }
 
 /// The position of an entry that contradicts the committed one at the same index.
-fn contradicting(raft: &Raft, term: Term) -> Option<LogPosition> {
+fn conflicting_position(raft: &Raft, term: Term) -> Option<LogPosition> {
     let index = raft.log().committed();
     let ours = raft.log().term_at(index)?;
     let other = if ours < term { ours.next() } else { Term(ours.0.checked_sub(1)?) };

@@ -18,7 +18,7 @@ const HEAD_LEN_AT: usize = 8;
 const HEAD_AT: usize = 12;
 
 /// Encodes a message like `message`, but with a higher term and a cluster id other than `cluster`.
-pub(super) fn frame_like(cluster: ClusterId, message: &Message, rng: &mut Rng) -> BytesMut {
+pub(super) fn foreign_frame(cluster: ClusterId, message: &Message, rng: &mut Rng) -> BytesMut {
     let mut message = Message { term: Term(message.term.0 + 7), ..message.clone() };
     let is_other_version = rng.coin();
     if is_other_version && rng.coin() {
@@ -81,7 +81,7 @@ mod tests {
         let (mut refused, mut foreign) = (0, 0);
         let mut rng = Rng::stream(1, "foreign", 0);
         for _ in 0..2_000 {
-            let mut frame = frame_like(ours, &message, &mut rng);
+            let mut frame = foreign_frame(ours, &message, &mut rng);
             match FrameDecoder::new(FRAME_BYTES_MAX).decode(&mut frame) {
                 Ok(Some((cluster, _))) => {
                     assert_ne!(cluster, ours, "taken for a member");

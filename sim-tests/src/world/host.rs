@@ -126,10 +126,10 @@ impl FormingProcess {
         &mut self,
         options: &StorageOptions,
     ) -> Result<ClusterId, StorageError> {
-        let decision = self.decided.as_ref().expect("there is a decision");
+        let decision = self.decided.as_ref().expect("the bootstrap has made its decision");
         store_decision(&mut self.dir, decision, options).map_err(|error| match error {
             OpenError::Storage(error) => error,
-            other => panic!("a final decision can be stored in a fresh directory: {other}"),
+            other => panic!("cannot store the bootstrap decision in a new directory: {other}"),
         })
     }
 }

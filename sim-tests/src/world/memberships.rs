@@ -53,7 +53,7 @@ impl Memberships {
     }
 
     /// Whether the node is a member in any of the possible memberships.
-    pub(super) fn contain(&self, node: NodeId) -> bool {
+    pub(super) fn has_member(&self, node: NodeId) -> bool {
         self.by_position.values().any(|membership| membership.contains(node))
     }
 
@@ -85,7 +85,11 @@ impl Memberships {
 
     /// Whether the cluster keeps a quorum if the `lost` nodes never come back and `removed` is
     /// removed. This assumes the worst case: lost learners that wait for promotion become voters.
-    pub(super) fn survive(&self, lost: impl Fn(NodeId) -> bool, removed: Option<NodeId>) -> bool {
+    pub(super) fn can_survive(
+        &self,
+        lost: impl Fn(NodeId) -> bool,
+        removed: Option<NodeId>,
+    ) -> bool {
         let lost_learners = |membership: &Membership| {
             let learners = membership.learners().iter();
             learners.filter(|(id, goal)| **goal != LearnerGoal::Reader && lost(**id)).count()
@@ -120,16 +124,16 @@ mod tests {
     fn every_membership_that_may_be_committed_counts() {
         let mut memberships = Memberships::default();
         memberships.note(at(1, 1), &voters(&[1, 2, 3]), at(5, 1));
-        assert!(memberships.survive(|id| id == NodeId(3), None));
-        assert!(!memberships.survive(|id| id != NodeId(3), None));
+        assert!(memberships.can_survive(|id| id == NodeId(3), None));
+        assert!(!memberships.can_survive(|id| id != NodeId(3), None));
         // An isolated leader has appended a membership at (7, 2), which is not committed.
         memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
         assert_eq!(memberships.only(), None);
-        assert!(!memberships.survive(|id| id == NodeId(2), None));
+        assert!(!memberships.can_survive(|id| id == NodeId(2), None));
         // Once (6, 3) is committed, the membership at (7, 2) can no longer be committed.
         memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(6, 3));
         memberships.note(at(7, 2), &voters(&[1, 2]), at(5, 1));
-        assert!(memberships.survive(|id| id == NodeId(3), None));
+        assert!(memberships.can_survive(|id| id == NodeId(3), None));
         assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));
         // The membership at (9, 4) is appended, and later truncated from all logs.
         memberships.note(at(9, 4), &voters(&[1, 3]), at(8, 3));

@@ -139,7 +139,7 @@ impl<A: App> World<A> {
     ///
     /// If the plan cannot be run ([`Plan::validation_error`]).
     pub fn new(plan: Plan) -> World<A> {
-        assert_eq!(plan.validation_error(), None, "a plan that cannot be run");
+        assert_eq!(plan.validation_error(), None, "the plan is invalid");
         let stream = |name, number| Rng::stream(plan.seed, name, number);
         let machines = plan.machine_count();
         let hosts = plan.machines().map(|Machine(number)| {
@@ -189,7 +189,7 @@ impl<A: App> World<A> {
 
     /// Lets every replica describe each decision ([`MachineEvent::Note`]). This does not change the
     /// run.
-    pub fn trace(&mut self) {
+    pub fn enable_tracing(&mut self) {
         self.traced = true;
     }
 
@@ -198,7 +198,7 @@ impl<A: App> World<A> {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.run_events())) {
             // The world may be inconsistent, so observers get no more events. The counts are still
             // right.
-            let what = format!("a panic: {}", panic_message(&*panic));
+            let what = format!("panicked: {}", panic_message(&*panic));
             self.violation = Some(Violation { rule: Rule::I20, what });
         }
         self.observers.iter().for_each(|observer| self.marks.join(observer.marks()));
@@ -223,7 +223,7 @@ impl<A: App> World<A> {
             self.counts.events += 1;
             self.hash.add(now.0, event.code());
             if EVENTS_MAX < self.counts.events {
-                return self.break_rule(Rule::World, "the run does not end".to_owned());
+                return self.break_rule(Rule::World, "the run has too many events".to_owned());
             }
             self.handle(event);
             if !self.triggers.is_empty() {
@@ -244,13 +244,14 @@ impl<A: App> World<A> {
             self.hosts[machine].flags = StartFlags::Unused;
         }
         for machine in self.plan.machines() {
-            let after = self.rng.span(Duration::ZERO, Duration::from_millis(50));
+            let after = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
             self.schedule_on(machine, after, ProcessEvent::Start);
         }
         let faults = (0..).zip(&self.plan.faults);
-        self.queue.plan(faults.map(|(line, fault)| (Time(0) + fault.at, Event::Fault(line))));
+        self.queue
+            .push_planned(faults.map(|(line, fault)| (Time(0) + fault.at, Event::Fault(line))));
         let ops = (0..).zip(&self.plan.ops);
-        self.queue.plan(ops.map(|(line, op)| (Time(0) + op.at, Event::Op(line))));
+        self.queue.push_planned(ops.map(|(line, op)| (Time(0) + op.at, Event::Op(line))));
         self.queue.push(Time(0) + self.plan.fault_phase, Event::EndOfFaultPhase);
         self.queue.push(Time(0), Event::CheckHealing);
         self.queue.push(Time(0), Event::Upkeep);
@@ -264,7 +265,7 @@ impl<A: App> World<A> {
         let mut dirs = Vec::new();
         for machine in self.plan.initial_members_of(cluster) {
             let dir = self.hosts[machine].open_dir(machine, fresh_id(machine, 0));
-            dirs.push((machine, dir.expect("a new disk without faults")));
+            dirs.push((machine, dir.expect("a new disk does not fail")));
         }
         let member = |(machine, dir): &(Machine, DataDir)| {
             let (name, address) = (dir.meta().name.clone(), machine.address());
@@ -280,7 +281,7 @@ impl<A: App> World<A> {
         for (machine, mut dir) in dirs {
             let seed = self.hosts[machine].rng.bits();
             let cluster = form(&mut dir, &membership, &storage_options(&self.plan.settings, seed))
-                .expect("a new disk without faults");
+                .expect("a new disk does not fail");
             drop(dir);
             self.hosts[machine].disk.end_processes();
             self.emit_on(machine, MachineEvent::ClusterFormed(cluster));
@@ -300,21 +301,21 @@ impl<A: App> World<A> {
                 }
                 self.handle_process_event(machine, what);
             }
-            Event::PacketArrived(number) => self.packet_arrived(number),
+            Event::PacketArrived(number) => self.deliver_packet(number),
             Event::Op(line) if is_fault_phase && self.clusters_know_their_keys() => {
-                self.op_due(self.plan.ops[line as usize].what)
+                self.enqueue_op(self.plan.ops[line as usize].what)
             }
             Event::Fault(line) if is_fault_phase => self.inject_fault(line as usize),
             Event::Op(_) | Event::Fault(_) => {}
-            Event::ClientTimeout(client, op) => self.client_timeout(client, OpId(op)),
-            Event::CallTimeout(call) => self.call_timeout(call),
+            Event::ClientTimeout(client, op) => self.on_client_timeout(client, OpId(op)),
+            Event::CallTimeout(call) => self.on_call_timeout(call),
             Event::FaultOver(line) => self.end_fault(line as usize),
             Event::ToggleCut(line) => self.toggle_cut(line as usize),
             Event::EndOfFaultPhase => self.end_faults(),
             Event::CheckLiveness => self.check_liveness(),
             Event::CheckHealing => self.check_healing(),
             Event::AssignKeys => self.assign_keys(),
-            Event::Upkeep => self.upkeep(),
+            Event::Upkeep => self.run_upkeep(),
             Event::Task(step) => self.step_task(step),
             Event::CheckMoves => self.check_moves(),
         }
@@ -323,17 +324,17 @@ impl<A: App> World<A> {
     fn handle_process_event(&mut self, machine: Machine, event: ProcessEvent) {
         match event {
             ProcessEvent::Start => self.start(machine),
-            ProcessEvent::Opened => self.opened(machine),
-            ProcessEvent::Formed => self.formed(machine),
-            ProcessEvent::BootstrapWake => self.bootstrap_due(machine),
-            ProcessEvent::RaftPass => self.scheduled_pass(machine),
-            ProcessEvent::RaftWake => self.raft_wake(machine),
-            ProcessEvent::LogDone => self.log_done(machine),
-            ProcessEvent::LogWake => self.log_wake(machine),
-            ProcessEvent::SegmentDone => self.segment_done(machine),
-            ProcessEvent::RemovalDone => self.removal_done(machine),
-            ProcessEvent::SnapshotStep => self.snapshot_step(machine),
-            ProcessEvent::SnapshotRead => self.snapshot_read(machine),
+            ProcessEvent::Opened => self.finish_opening(machine),
+            ProcessEvent::Formed => self.finish_forming(machine),
+            ProcessEvent::BootstrapWake => self.on_bootstrap_timer(machine),
+            ProcessEvent::RaftPass => self.run_scheduled_pass(machine),
+            ProcessEvent::RaftWake => self.on_raft_timer(machine),
+            ProcessEvent::LogDone => self.finish_log_write(machine),
+            ProcessEvent::LogWake => self.on_log_timer(machine),
+            ProcessEvent::SegmentDone => self.finish_segment_job(machine),
+            ProcessEvent::RemovalDone => self.finish_removal(machine),
+            ProcessEvent::SnapshotStep => self.run_snapshot_step(machine),
+            ProcessEvent::SnapshotRead => self.finish_snapshot_read(machine),
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on(machine, MachineEvent::Resumed),
             ProcessEvent::ReplaceDisk => self.replace_disk(machine, Duration::ZERO),
@@ -401,5 +402,5 @@ impl<A: App> World<A> {
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("without a message").to_owned()
+    text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("(no message)").to_owned()
 }

@@ -87,24 +87,24 @@ impl Network {
             after = self.busy_until[link].since(now);
         }
         let rng = &mut self.rng;
-        if rng.chance(quality.loss_ppm) {
+        if rng.chance_ppm(quality.loss_ppm) {
             return Route::Lost(Loss::Link);
         }
-        after += rng.span(quality.delay_min, quality.delay_max);
-        if rng.chance(quality.stall_ppm) {
-            after += rng.span(Duration::ZERO, STALL_MAX);
+        after += rng.uniform_duration(quality.delay_min, quality.delay_max);
+        if rng.chance_ppm(quality.stall_ppm) {
+            after += rng.uniform_duration(Duration::ZERO, STALL_MAX);
         }
-        let again = rng.chance(quality.duplicate_ppm).then(|| {
+        let again = rng.chance_ppm(quality.duplicate_ppm).then(|| {
             let longest = quality.duplicate_delay_max;
             let prefers_short_delay = rng.coin();
             after
                 + if prefers_short_delay {
                     rng.log_uniform_duration(Duration::ZERO, longest)
                 } else {
-                    rng.span(Duration::ZERO, longest)
+                    rng.uniform_duration(Duration::ZERO, longest)
                 }
         });
-        Route::Arrives { after, again, corrupt: rng.chance(quality.corrupt_ppm) }
+        Route::Arrives { after, again, corrupt: rng.chance_ppm(quality.corrupt_ppm) }
     }
 
     pub(super) fn is_open(&self, from: Machine, to: Machine) -> bool {

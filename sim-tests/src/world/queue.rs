@@ -140,7 +140,7 @@ impl Queue {
     }
 
     /// Schedules the faults or client operations of the plan. Called before the run begins.
-    pub(super) fn plan(&mut self, lines: impl Iterator<Item = (Time, Event)>) {
+    pub(super) fn push_planned(&mut self, lines: impl Iterator<Item = (Time, Event)>) {
         for (at, event) in lines {
             let scheduled = self.schedule(at, event);
             self.planned.push(scheduled);

@@ -176,7 +176,7 @@ fn make_record_inconsistent(
             set_u64(head, INDEX_AT, 0);
         }
         _ if is_kind(kind, RecordKind::Truncate) => set_u64(head, INDEX_AT, u64::MAX),
-        _ if is_kind(kind, RecordKind::Mark) => match rng.below(4) {
+        _ if is_kind(kind, RecordKind::SnapshotMark) => match rng.below(4) {
             0 => head[SUB_KIND_AT] = 7,
             1 => increment(head, INDEX_AT),
             // A mark record (it notes a durable snapshot) repeats the index at the start of its
@@ -192,7 +192,7 @@ fn make_record_inconsistent(
             // The first snapshot mark inside the state record claims to be longer than the record.
             0 if 17 < payload => set_u32(head, RECORD_HEAD + 17, 1 << 30),
             // Violate the rule that a segment begins with a state record.
-            _ => head[KIND_AT] = RecordKind::Mark as u8,
+            _ => head[KIND_AT] = RecordKind::SnapshotMark as u8,
         },
         _ => {
             // A close record has no content to corrupt, so write a stray byte after its batch.

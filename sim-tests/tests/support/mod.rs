@@ -220,7 +220,7 @@ impl HistoryMaker {
             // Sometimes skip an index, as a log entry that is not a command would.
             self.index = Index(self.index.0 + 1 + u64::from(rng.one_in(10)));
             let reply = self.store.apply(&command);
-            self.history.applied(Time(self.now), self.index.into(), Term(1), &command);
+            self.history.record_applied(Time(self.now), self.index.into(), Term(1), &command);
             self.past.push((self.index, self.store.clone()));
             let answer = answer_of(&client.request, reply).expect("the store refuses nothing here");
             client.effect = Some((answer, self.index));

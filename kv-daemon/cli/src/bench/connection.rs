@@ -82,7 +82,7 @@ impl Connection {
     }
 
     /// Sends a request and reads its answer. After an error the connection cannot be used again.
-    pub async fn ask(&mut self, request: &[u8]) -> io::Result<Answer> {
+    pub async fn request(&mut self, request: &[u8]) -> io::Result<Answer> {
         self.stream.write_all(request).await?;
         self.stream.flush().await?;
         self.buffer.clear();
@@ -147,7 +147,7 @@ fn authorization(token: Option<&str>) -> String {
 fn head_length(buffer: &[u8]) -> io::Result<Option<usize>> {
     match buffer.windows(4).position(|four| four == b"\r\n\r\n") {
         Some(at) => Ok(Some(at + 4)),
-        None if HEAD_BYTES_MAX < buffer.len() => Err(invalid("the head is too long")),
+        None if HEAD_BYTES_MAX < buffer.len() => Err(invalid("the HTTP headers are too long")),
         None => Ok(None),
     }
 }

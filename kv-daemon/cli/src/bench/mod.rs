@@ -63,16 +63,16 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
         None => Schedule::closed(length),
     };
     let workload = workload_of(session, &args, &targets, schedule, args.read_ratio);
-    let before = server_time(session).await;
+    let before = request_count_and_seconds(session).await;
     let measured = run(session, workload, clients).await?;
     require_success(&measured.results)?;
-    if let (Some(before), Some(after)) = (before, server_time(session).await)
+    if let (Some(before), Some(after)) = (before, request_count_and_seconds(session).await)
         && before.0 < after.0
     {
         let (count, seconds) = (after.0 - before.0, after.1 - before.1);
         let mean = short_duration(Duration::from_secs_f64((seconds / count).max(0.0)));
         session.note(format!(
-            "the servers needed {mean} for a request on average, without the network"
+            "the servers needed {mean} per request on average, excluding network time"
         ));
     }
     session.note(format!(
@@ -133,7 +133,7 @@ impl Run {
 /// answered so far, and the total time they spent on those requests, in seconds. Returns `None`
 /// if any server does not send its metrics: the caller subtracts the results of two calls, so both
 /// must cover the same servers.
-async fn server_time(session: &Session) -> Option<(f64, f64)> {
+async fn request_count_and_seconds(session: &Session) -> Option<(f64, f64)> {
     const METRIC: &str = "kv_http_request_duration_seconds_";
     let servers = &session.client.settings().servers;
     let metrics =
@@ -208,7 +208,8 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
     let gathered = async {
         let mut results = Results::default();
         for task in tasks {
-            results.add(task.await.map_err(|error| CliError::other(format!("a client: {error}")))?);
+            let failed = |error| CliError::other(format!("a benchmark client failed: {error}"));
+            results.add(task.await.map_err(failed)?);
         }
         Ok::<Results, CliError>(results)
     };
@@ -219,7 +220,7 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
     };
     let took = begin.elapsed();
     session.show_progress("");
-    driver.await.map_err(|error| CliError::other(format!("the schedule: {error}")))?;
+    driver.await.map_err(|error| CliError::other(format!("the scheduler failed: {error}")))?;
     Ok(Run {
         results,
         took,

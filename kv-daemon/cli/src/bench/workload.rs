@@ -114,7 +114,7 @@ pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
         let key = start.key.unwrap_or_else(|| random.below(workload.keys));
         let is_read = random.fraction() < workload.read_ratio;
         let connection = &mut connections[targets.cluster_of(workload.key_prefix, key)];
-        match connection.ask(&workload, is_read, key).await {
+        match connection.request(&workload, is_read, key).await {
             Ok(found) => {
                 let latencies = if is_read { &mut results.reads } else { &mut results.writes };
                 latencies.record(start.begin.elapsed());
@@ -168,7 +168,12 @@ impl ClusterConnection {
     }
 
     /// Sends a request. Returns whether the key exists, or the kind of the error.
-    async fn ask(&mut self, workload: &Workload, is_read: bool, key: u64) -> Result<bool, String> {
+    async fn request(
+        &mut self,
+        workload: &Workload,
+        is_read: bool,
+        key: u64,
+    ) -> Result<bool, String> {
         // Retry while the key is moving to another cluster. The wait counts as latency, not as a
         // failure.
         let exchange = async {
@@ -218,7 +223,7 @@ impl ClusterConnection {
             }
         };
         let request = if is_read { open.get.for_key(key) } else { open.put.for_key(key) };
-        let result = open.connection.ask(request).await;
+        let result = open.connection.request(request).await;
         result.map_err(|error| match error.kind() {
             std::io::ErrorKind::InvalidData => error.to_string(),
             _ => "connection lost".to_owned(),

@@ -48,8 +48,8 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let line = |(name, file): (&str, &str)| format!("{name}={}\n", path.join(file).display());
     write(&dir.join("node.env"), &settings.map(line).concat(), 0o644)?;
     session.note(format!(
-        "{} has node.pem and client.pem, their authorities ca.pem and client-ca.pem, the keys of all \
-         of them, and node.env with the settings of a node",
+        "{} now contains the certificates node.pem and client.pem, their CAs ca.pem and \
+         client-ca.pem, all private keys, and node.env with a node's TLS settings",
         dir.display()
     ));
     Ok(())

@@ -79,7 +79,7 @@ pub fn print_ready(session: &Session, dir: &Path, layout: &Layout) -> Result<(),
     if 1 < layout.clusters.len() {
         hints += &format!(
             "    kv{port} carp show\n    kv{port} carp weight a 2\n\
-             The first shard map is in {}.\n",
+             The initial shard map is in {}.\n",
             dir.join(MAP_FILE).display()
         );
     }

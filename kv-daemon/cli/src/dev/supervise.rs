@@ -98,13 +98,13 @@ pub fn start_node(
         log.copy_from(&node.name, err);
     }
     let process = Process::find(child.id());
-    let process = process.ok_or_else(|| failed(io::Error::other("it ended immediately")))?;
+    let process = process.ok_or_else(|| failed(io::Error::other("it exited immediately")))?;
     Ok(StartedNode { name: node.name.clone(), process, child, ended: None })
 }
 
 impl StartedNode {
     /// Checks whether the node has exited. Only the first call after the exit returns a message.
-    pub fn check_ended(&mut self) -> Option<String> {
+    pub fn poll_exit(&mut self) -> Option<String> {
         if self.ended.is_some() {
             return None;
         }
@@ -128,7 +128,7 @@ pub async fn stop_nodes(nodes: &mut [StartedNode], log: &Log, kill_now: impl Fut
         let end = Instant::now() + STOP_TIMEOUT;
         while nodes.iter().any(StartedNode::is_running) && Instant::now() < end {
             for node in nodes.iter_mut() {
-                if let Some(message) = node.check_ended() {
+                if let Some(message) = node.poll_exit() {
                     log.write_line("dev", &message);
                 }
             }

@@ -107,9 +107,9 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
         status::print_ready(session, dir, &state.layout)?;
         while nodes.iter().any(StartedNode::is_running) {
             tokio::time::sleep(POLL_INTERVAL).await;
-            log_ended(&mut nodes, &log);
+            log_exited_nodes(&mut nodes, &log);
         }
-        Err(CliError::new(FAILURE, "every node has ended"))
+        Err(CliError::new(FAILURE, "all nodes have exited"))
     };
     let result = tokio::select! {
         result = watch => result,
@@ -118,7 +118,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
     log.write_line("dev", "stopping");
     stop_nodes(&mut nodes, &log, signals.next()).await;
     State::new(state.layout).save(dir)?;
-    session.note("stopped; the data is kept, and kv dev up continues with it");
+    session.note("stopped; the data is kept, and the next kv dev up will reuse it");
     result
 }
 
@@ -131,7 +131,7 @@ async fn wait_until_ready(
     let end = Instant::now() + READY_TIMEOUT;
     for (_, node) in layout.nodes() {
         while !is_ready_with_map(session, &node.url(), layout.clusters.len()).await {
-            if let Some(message) = log_ended(nodes, log) {
+            if let Some(message) = log_exited_nodes(nodes, log) {
                 return Err(CliError::other(format!("{message}; its output is in the log")));
             }
             if end < Instant::now() {
@@ -156,9 +156,9 @@ async fn is_ready_with_map(session: &Session, server: &ServerUrl, clusters: usiz
 }
 
 /// Logs which nodes have ended since the last call. Returns the message about the last of them.
-fn log_ended(nodes: &mut [StartedNode], log: &Log) -> Option<String> {
+fn log_exited_nodes(nodes: &mut [StartedNode], log: &Log) -> Option<String> {
     let mut last = None;
-    for message in nodes.iter_mut().filter_map(StartedNode::check_ended) {
+    for message in nodes.iter_mut().filter_map(StartedNode::poll_exit) {
         log.write_line("dev", &message);
         last = Some(message);
     }

@@ -98,7 +98,7 @@ impl Placement {
         let draft = ProxyArray::new(&loads).map_err(|error| CliError::other(error.to_string()))?;
         let names: Vec<&str> = members.iter().map(|(name, _, _)| name.as_str()).collect();
         let owners = shard_map::slot_owners(map, &names).ok_or_else(|| {
-            CliError::other("a draining member still owns slots; use a shard map without one")
+            CliError::other("a draining member still owns slots; use a map without such members")
         })?;
         let weighted: Vec<(&str, u64)> =
             members.iter().map(|(name, weight, _)| (name.as_str(), *weight)).collect();

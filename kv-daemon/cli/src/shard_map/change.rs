@@ -39,7 +39,7 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     }
     let before = super::load(session, None).await?;
     let mut after = before.clone();
-    after.forget(&id).map_err(super::impossible)?;
+    after.forget(&id).map_err(super::plan_error)?;
     let lost = counted(before.diff(&after).len(), "slot");
     let warning = format!("the keys in the {lost} of {id} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
@@ -79,13 +79,13 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
 
 /// `kv carp pause`.
 pub async fn pause(session: &Session) -> Result<(), CliError> {
-    let done = "moves are paused; kv carp resume continues them";
+    let done = "moves are paused; continue them with kv carp resume";
     set_pace(session, &MapChange::Pause, done).await
 }
 
 /// `kv carp resume`.
 pub async fn resume(session: &Session) -> Result<(), CliError> {
-    let done = "moves continue; kv carp moves --watch follows them";
+    let done = "moves continue; follow them with kv carp moves --watch";
     set_pace(session, &MapChange::Resume, done).await
 }
 
@@ -131,7 +131,7 @@ async fn confirm_and_apply(
         session.note("nothing was changed");
         return Ok(());
     }
-    if !options.yes && !preview::is_confirmed("Make this change?")? {
+    if !options.yes && !preview::ask_to_confirm("Make this change?")? {
         return Err(CliError::other("nothing was changed"));
     }
     let InstalledMap { epoch, changed } = make().await?;
@@ -139,7 +139,9 @@ async fn confirm_and_apply(
         output::print_json(&json!({ "plan": plan, "changed": changed, "epoch": epoch }))?;
     }
     if options.no_wait {
-        session.note(format!("epoch {epoch} is decided; kv carp moves --watch follows the moves"));
+        session.note(format!(
+            "epoch {epoch} is committed; follow the moves with kv carp moves --watch"
+        ));
         return Ok(());
     }
     moves::follow(session, epoch, options.follow.stall_timeout).await.map(drop)

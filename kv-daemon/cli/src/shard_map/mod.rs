@@ -110,7 +110,7 @@ fn change_of(command: ChangeCommand) -> Result<Change, CliError> {
     })
 }
 
-fn impossible(error: PlanError) -> CliError {
+fn plan_error(error: PlanError) -> CliError {
     CliError::other(format!("this change is not possible: {error}"))
 }
 

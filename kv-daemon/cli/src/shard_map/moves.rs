@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a progress line is printed if there is no terminal to show a progress bar.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const MOVES_HINT: &str = "the clusters go on by themselves unless the moves are paused; see \
+const MOVES_HINT: &str = "the moves continue in the background unless they are paused; see \
     kv carp moves --watch, kv carp pause, kv carp resume and kv carp cancel";
 
 /// `kv carp moves`. Exits with code 8 if a cluster does not answer or reports a problem.
@@ -90,7 +90,7 @@ async fn poll_until_finished(
                 meter.add(now, &progress);
                 if progress.is_finished() && slot_counts_match_map(session, &progress).await {
                     session.show_progress("");
-                    let (epoch, moved) = (progress.epoch, meter.total(now));
+                    let (epoch, moved) = (progress.epoch, meter.summary(now));
                     session.note(format!("{moved}epoch {epoch} is in force in every cluster"));
                     return Ok(progress);
                 }
@@ -112,7 +112,7 @@ async fn poll_until_finished(
             session.note(meter.line());
             next_log_at = now + LOG_INTERVAL;
         }
-        if stall_timeout < now - meter.advanced_at() {
+        if stall_timeout < now - meter.last_progress_at() {
             let reasons: String = shown_problems.iter().map(|it| format!("{it}; ")).collect();
             let paused = if meter.is_paused() { "moves are paused; " } else { "" };
             let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_HINT}");

@@ -12,9 +12,9 @@ use crate::session::Session;
 
 pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
     let before = super::load(session, args.map.as_deref()).await?;
-    let plan = before.plan(super::change_of(args.change)?).map_err(super::impossible)?;
+    let plan = before.plan(super::change_of(args.change)?).map_err(super::plan_error)?;
     let mut after = before.clone();
-    after.start_plan(&plan).map_err(super::impossible)?;
+    after.start_plan(&plan).map_err(super::plan_error)?;
     let planned = PlannedChange::between(Some(&before), &after);
     match session.format {
         Format::Json => output::print_json(&planned)?,

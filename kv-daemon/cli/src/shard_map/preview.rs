@@ -31,7 +31,7 @@ pub fn show(session: &Session, plan: &PlannedChange) -> Result<(), CliError> {
 }
 
 /// Asks for confirmation. Without a terminal there is nobody to ask, so this returns `true`.
-pub fn is_confirmed(question: &str) -> Result<bool, CliError> {
+pub fn ask_to_confirm(question: &str) -> Result<bool, CliError> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(true);
     }

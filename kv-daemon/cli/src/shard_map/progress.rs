@@ -25,7 +25,7 @@ pub struct Meter {
     is_paused: bool,
     /// The last counter of imported bytes that each cluster has reported.
     imported: BTreeMap<MemberId, u64>,
-    advanced_at: Duration,
+    last_progress_at: Duration,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -49,7 +49,7 @@ impl Meter {
         }
         let sample = Sample { time, slots_left: progress.slots_left, bytes };
         if last.is_none_or(|last| (last.slots_left, last.bytes) != (sample.slots_left, bytes)) {
-            self.advanced_at = time;
+            self.last_progress_at = time;
         }
         if progress.paused || last.is_none_or(|last| last.slots_left < sample.slots_left) {
             self.start = sample;
@@ -62,8 +62,8 @@ impl Meter {
     }
 
     /// When a slot or a byte last moved.
-    pub fn advanced_at(&self) -> Duration {
-        self.advanced_at
+    pub fn last_progress_at(&self) -> Duration {
+        self.last_progress_at
     }
 
     pub fn is_paused(&self) -> bool {
@@ -100,7 +100,7 @@ impl Meter {
 
     /// The first part of the success message: how much was moved, and how long it took. It is empty
     /// if no slot was seen to move.
-    pub fn total(&self, time: Duration) -> String {
+    pub fn summary(&self, time: Duration) -> String {
         match (self.start.slots_left, self.samples.back()) {
             (1.., Some(last)) => format!(
                 "{} slots have moved ({} copied in {}); ",
@@ -156,11 +156,11 @@ mod tests {
         add(&mut meter, 0, 1000, Some(500), false);
         assert_eq!(meter.line(), "[....................] 0 of 1000 slots");
         add(&mut meter, 1, 1000, None, false);
-        assert_eq!(meter.advanced_at(), Duration::ZERO);
+        assert_eq!(meter.last_progress_at(), Duration::ZERO);
         add(&mut meter, 2, 750, Some(508), false);
         assert_eq!(meter.line(), "[#####...............] 250 of 1000 slots, 4.0 MiB/s, 6 s left");
         add(&mut meter, 8, 0, Some(532), false);
-        let total = meter.total(Duration::from_secs(8));
+        let total = meter.summary(Duration::from_secs(8));
         assert_eq!(total, "1000 slots have moved (32.0 MiB copied in 8 s); ");
     }
 

@@ -259,5 +259,5 @@ fn revision_of(header: Option<ResponseHeader>) -> u64 {
 }
 
 fn unexpected() -> Error {
-    Error::InvalidAnswer("the responses do not fit the transaction".to_owned())
+    Error::InvalidAnswer("the responses do not match the transaction's operations".to_owned())
 }

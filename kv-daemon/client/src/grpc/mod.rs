@@ -69,7 +69,7 @@ impl Client {
         pings
             .ping(Ping::opaque())
             .await
-            .map_err(|error| format!("no gRPC here, or only with TLS: {error}"))?;
+            .map_err(|error| format!("the server does not speak gRPC, or requires TLS: {error}"))?;
         let mut metadata = HeaderMap::from_iter([
             (CONTENT_TYPE, GRPC.clone()),
             (TE, HeaderValue::from_static("trailers")),
@@ -154,7 +154,8 @@ impl Streaming {
     async fn exchange<R: Message>(mut self, request: &impl Message) -> Result<R, Status> {
         self.send_bytes(Encoding::Grpc.encode(request).into(), true);
         let response = self.receive().await?;
-        let response = response.ok_or(Status::new(Code::Internal, "the call has no response"))?;
+        let response =
+            response.ok_or(Status::new(Code::Internal, "the server sent no response"))?;
         self.receive::<R>().await?;
         Ok(response)
     }

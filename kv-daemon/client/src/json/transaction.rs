@@ -133,7 +133,7 @@ struct Fields<'a> {
     #[serde(borrow)]
     value_b64: Option<Text<'a>>,
     target: Option<Target>,
-    op: Option<Sign>,
+    op: Option<CompareOp>,
     limit: Option<u32>,
     reverse: Option<bool>,
     keys: Option<bool>,
@@ -169,7 +169,7 @@ enum Target {
 }
 
 #[derive(Clone, Copy, Deserialize)]
-enum Sign {
+enum CompareOp {
     #[serde(rename = "=", alias = "==")]
     Equal,
     #[serde(rename = "!=")]
@@ -184,13 +184,13 @@ impl<'a> Fields<'a> {
     fn into_put(mut self: Box<Self>, is_base64: bool) -> Result<Operation, String> {
         let value = match self.value.take() {
             Some(Scalar::Number(number)) => {
-                return Err(format!("the value of a put is a text: \"{number}\""));
+                return Err(format!("the value of a put must be a string: \"{number}\""));
             }
             Some(Scalar::Text(text)) => Some(Text(text)),
             None => None,
         };
-        let value =
-            value_of(value, self.value_b64.take(), is_base64)?.ok_or("a put needs a `value`")?;
+        let value = decode_value(value, self.value_b64.take(), is_base64)?
+            .ok_or("a put needs a `value`")?;
         let key = self.take_key()?.ok_or("a put needs a `key`")?;
         self.finish("put")?;
         Ok(Operation::Put { key, value })
@@ -210,7 +210,7 @@ impl<'a> Fields<'a> {
 
     fn into_get(mut self: Box<Self>) -> Result<Operation, String> {
         let key =
-            self.take_key()?.ok_or("a get needs a `key`; for several keys there is `list`")?;
+            self.take_key()?.ok_or("a get needs a `key`; to read several keys, use `list`")?;
         self.finish("get")?;
         Ok(Operation::Get(key))
     }
@@ -225,13 +225,14 @@ impl<'a> Fields<'a> {
         };
         let after = match self.cursor.take() {
             Some(Text(cursor)) => Some(
-                decode_cursor(cursor.as_bytes()).ok_or("`cursor` is not the `next` of a page")?,
+                decode_cursor(cursor.as_bytes())
+                    .ok_or("`cursor` must be the `next` field of a page")?,
             ),
             None => None,
         };
         let limit = self.limit.take().unwrap_or(LIST_ITEMS_DEFAULT);
         if !(1..=LIST_ITEMS_MAX).contains(&limit) {
-            return Err(format!("`limit` is between 1 and {LIST_ITEMS_MAX}"));
+            return Err(format!("`limit` must be between 1 and {LIST_ITEMS_MAX}"));
         }
         let reverse = self.reverse.take().unwrap_or(false);
         self.finish("list")?;
@@ -255,10 +256,10 @@ impl<'a> Fields<'a> {
 
     fn into_compare(mut self, is_base64: bool) -> Result<Compare, String> {
         let relation = match self.op.take() {
-            None | Some(Sign::Equal) => Relation::Equal,
-            Some(Sign::NotEqual) => Relation::NotEqual,
-            Some(Sign::Greater) => Relation::Greater,
-            Some(Sign::Less) => Relation::Less,
+            None | Some(CompareOp::Equal) => Relation::Equal,
+            Some(CompareOp::NotEqual) => Relation::NotEqual,
+            Some(CompareOp::Greater) => Relation::Greater,
+            Some(CompareOp::Less) => Relation::Less,
         };
         let field = match self.target.take() {
             Some(Target::Version) => Some(Field::Version),
@@ -269,11 +270,11 @@ impl<'a> Fields<'a> {
         };
         let test = match (field, self.value.take()) {
             (Some(field), Some(Scalar::Number(number))) => Test::Number(field, relation, number),
-            (Some(_), _) => return Err("this `target` is compared with a number".to_owned()),
+            (Some(_), _) => return Err("this `target` must be compared with a number".to_owned()),
             (None, Some(Scalar::Number(_))) => {
                 return Err(
-                    "a value is compared with a text; for a number, `target` is version, revision, \
-                     create_revision or lease"
+                    "a value must be compared with a string; to compare a number, set `target` \
+                     to version, revision, create_revision or lease"
                         .to_owned(),
                 );
             }
@@ -282,7 +283,7 @@ impl<'a> Fields<'a> {
                     Scalar::Text(text) => Some(Text(text)),
                     Scalar::Number(_) => None,
                 });
-                let value = value_of(text, self.value_b64.take(), is_base64)?;
+                let value = decode_value(text, self.value_b64.take(), is_base64)?;
                 Test::Value(relation, value.ok_or("a compare needs a `value`")?)
             }
         };
@@ -292,21 +293,21 @@ impl<'a> Fields<'a> {
     }
 
     fn take_key(&mut self) -> Result<Option<Bytes>, String> {
-        match bytes_of("key", self.key.take(), self.key_b64.take())? {
+        match decode_field("key", self.key.take(), self.key_b64.take())? {
             Some(key) if key.is_empty() || KEY_BYTES_MAX < key.len() => {
-                Err(format!("a key is 1 to {KEY_BYTES_MAX} bytes long"))
+                Err(format!("a key must be 1 to {KEY_BYTES_MAX} bytes long"))
             }
             key => Ok(key),
         }
     }
 
     fn take_range(&mut self) -> Result<Option<KeyRange>, String> {
-        let prefix = bytes_of("prefix", self.prefix.take(), self.prefix_b64.take())?;
-        let start = bytes_of("start", self.start.take(), self.start_b64.take())?;
-        let end = bytes_of("end", self.end.take(), self.end_b64.take())?;
+        let prefix = decode_field("prefix", self.prefix.take(), self.prefix_b64.take())?;
+        let start = decode_field("start", self.start.take(), self.start_b64.take())?;
+        let end = decode_field("end", self.end.take(), self.end_b64.take())?;
         let given = [&prefix, &start, &end].into_iter().flatten();
         if given.clone().any(|limit| KEY_BYTES_MAX < limit.len()) {
-            return Err(format!("the limit of a range is at most {KEY_BYTES_MAX} bytes long"));
+            return Err(format!("a range bound must be at most {KEY_BYTES_MAX} bytes long"));
         }
         if given.count() == 0 {
             return Ok(None);
@@ -353,7 +354,7 @@ impl<'a> Fields<'a> {
 pub const LIST_ITEMS_DEFAULT: u32 = 1000;
 
 /// The bytes given in `value` or `value_b64`. `is_base64` says whether `value` is base64 too.
-fn value_of(
+fn decode_value(
     value: Option<Text<'_>>,
     value_b64: Option<Text<'_>>,
     is_base64: bool,
@@ -363,12 +364,12 @@ fn value_of(
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(_) => Err("`value` is not base64".to_owned()),
         },
-        (value, value_b64) => bytes_of("value", value, value_b64),
+        (value, value_b64) => decode_field("value", value, value_b64),
     }
 }
 
 /// The bytes of a field that is given as text or as base64.
-fn bytes_of(
+fn decode_field(
     name: &str,
     text: Option<Text<'_>>,
     base64: Option<Text<'_>>,
@@ -391,7 +392,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
             type Value = Scalar<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a text or a whole number")
+                f.write_str("a string or a whole number")
             }
 
             fn visit_u64<E>(self, number: u64) -> Result<Scalar<'de>, E> {
@@ -564,23 +565,23 @@ mod tests {
             (r#"{"succes":[]}"#, "unknown field `succes`"),
             (r#"{"success":[{"putt":{}}]}"#, "unknown variant `putt`"),
             (r#"{"success":[{"put":{"key":"a"}}]}"#, "a put needs a `value`"),
-            (r#"{"success":[{"put":{"key":"a","value":7}}]}"#, "is a text: \"7\""),
+            (r#"{"success":[{"put":{"key":"a","value":7}}]}"#, "be a string: \"7\""),
             (r#"{"success":[{"put":{"value":"a"}}]}"#, "a put needs a `key`"),
             (r#"{"success":[{"put":{"key":"","value":"a"}}]}"#, "1 to 4096 bytes"),
             (
                 r#"{"success":[{"put":{"key":"a","value":"b","limit":1}}]}"#,
                 "`limit` is not a field",
             ),
-            (r#"{"success":[{"get":{"prefix":"a"}}]}"#, "there is `list`"),
+            (r#"{"success":[{"get":{"prefix":"a"}}]}"#, "use `list`"),
             (r#"{"success":[{"delete":{}}]}"#, "a delete needs a `key`"),
             (r#"{"success":[{"delete":{"key":"a","end":"b"}}]}"#, "not both"),
             (r#"{"success":[{"list":{"limit":0}}]}"#, "between 1 and 10000"),
             (r#"{"success":[{"get":{"key_b64":"?"}}]}"#, "`key_b64` is not base64"),
             (r#"{"compare":[{"key":"a","target":"version","value":"1"}]}"#, "with a number"),
-            (r#"{"compare":[{"key":"a","value":1}]}"#, "compared with a text"),
+            (r#"{"compare":[{"key":"a","value":1}]}"#, "compared with a string"),
             (r#"{"compare":[{"key":"a","op":"~","value":"1"}]}"#, "unknown variant `~`"),
             (r#"{"compare":[{"key":"a"}]}"#, "needs a `value`"),
-            (r#"{"compare":[{"key":"a","value":-1}]}"#, "a text or a whole number"),
+            (r#"{"compare":[{"key":"a","value":-1}]}"#, "a string or a whole number"),
         ] {
             let refused = parse(json.as_bytes()).expect_err(json);
             assert!(refused.contains(why), "{json}: {refused}");

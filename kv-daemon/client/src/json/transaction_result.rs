@@ -132,11 +132,11 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
             }
             Received::List(ReceivedPage { items, next, count, revision, .. }) => {
                 let items: Option<Vec<_>> = items.into_iter().map(ReceivedItem::decode).collect();
-                let items = items.ok_or("an item without a key")?;
+                let items = items.ok_or("a list item has no key")?;
                 let next = match next {
-                    Some(cursor) => {
-                        Some(decode_cursor(cursor.as_bytes()).ok_or("an invalid `next`")?)
-                    }
+                    Some(cursor) => Some(
+                        decode_cursor(cursor.as_bytes()).ok_or("the `next` field is invalid")?,
+                    ),
                     None => None,
                 };
                 let shape = ListShape::default();

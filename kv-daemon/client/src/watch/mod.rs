@@ -208,7 +208,7 @@ impl ClusterWatch {
                 // An outdated redirect: the server does not know yet that its own cluster now owns
                 // the slot.
                 Ended::Moved(moved) => {
-                    Error::Unavailable(format!("{server}: it names {} as the owner", moved.owner))
+                    Error::Unavailable(format!("{server}: outdated redirect to {}", moved.owner))
                 }
                 Ended::Fatal(error) => {
                     let _ = self.events.send(Err(error)).await;
@@ -273,13 +273,13 @@ impl ClusterWatch {
                     return Ended::Retry("the server ended the watch".to_owned());
                 }
                 Ok(Err(ended)) => return ended,
-                Err(_) => return Ended::Retry("nothing was received for too long".to_owned()),
+                Err(_) => return Ended::Retry("the server was silent for too long".to_owned()),
             };
             self.has_received = true;
             match &*message.kind {
                 "put" | "delete" => {
                     let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
-                        let why = "an event that cannot be read".to_owned();
+                        let why = "an event cannot be parsed".to_owned();
                         return Ended::Fatal(Error::InvalidAnswer(why));
                     };
                     let _ = self.events.send(Ok(event)).await;
@@ -301,7 +301,7 @@ impl ClusterWatch {
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
     fn move_to(&mut self, moved: &Moved) -> bool {
         let Scope::Slot { slot_epoch } = &mut self.scope else { return false };
-        let servers = Servers::at(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
+        let servers = Servers::from_urls(&moved.urls).filter(|_| *slot_epoch < moved.slot_epoch);
         let Some(servers) = servers else { return false };
         (*slot_epoch, self.servers) = (moved.slot_epoch, Arc::new(servers));
         true
@@ -329,7 +329,7 @@ impl ClusterWatch {
                     }
                     return false;
                 };
-                if let Some(servers) = Servers::at(&member.urls) {
+                if let Some(servers) = Servers::from_urls(&member.urls) {
                     self.servers = Arc::new(servers);
                 }
             }
@@ -337,7 +337,7 @@ impl ClusterWatch {
             // keep waiting for the old cluster, because only it has the changes from before the
             // move.
             (Scope::Slot { .. }, Some(key))
-                if !members.iter().any(|member| self.servers.are_at(&member.urls)) =>
+                if !members.iter().any(|member| self.servers.match_urls(&member.urls)) =>
             {
                 self.servers = routes.route(key).servers;
             }
@@ -377,7 +377,7 @@ impl ClusterWatch {
             watched.lock().extend(cluster.clone());
             // The servers that the client was given may belong to several clusters.
             let member = cluster.as_ref().and_then(|cluster| map.member(cluster));
-            if let Some(servers) = member.and_then(|member| Servers::at(&member.urls)) {
+            if let Some(servers) = member.and_then(|member| Servers::from_urls(&member.urls)) {
                 self.servers = Arc::new(servers);
             }
         }
@@ -394,7 +394,7 @@ impl ClusterWatch {
     fn watch_members(&self, members: &[Member], resume_after: Option<&str>) {
         let Scope::Range { watched, .. } = &self.scope else { return };
         for member in members {
-            let Some(servers) = Servers::at(&member.urls) else { continue };
+            let Some(servers) = Servers::from_urls(&member.urls) else { continue };
             if watched.lock().insert(member.id.clone()) {
                 let watch = ClusterWatch {
                     client: self.client.clone(),
@@ -427,7 +427,7 @@ fn id_before(first: EventId) -> EventId {
 fn moved(redirect: &[u8]) -> Ended {
     match Moved::from_json(redirect) {
         Some(moved) => Ended::Moved(moved),
-        None => Ended::Fatal(Error::InvalidAnswer("a redirect that cannot be read".to_owned())),
+        None => Ended::Fatal(Error::InvalidAnswer("a redirect cannot be parsed".to_owned())),
     }
 }
 

@@ -277,7 +277,7 @@ impl Call {
                 decoded.validate(command.len())?;
                 if decoded.only_reads() != *only_reads {
                     return Err(Reason::invalid(
-                        "the request does not say correctly whether it only reads",
+                        "the request's read-only flag does not match its operations",
                     ));
                 }
                 decoded.largest_value()

@@ -42,7 +42,7 @@ const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 /// After this many catch-up pieces (keys that changed during the copy), the slots are frozen even
 /// if the source has more to send. Otherwise a move would never end if its keys change faster than
 /// they are copied. If sending the remainder takes too long, the source cancels the move.
-const CHANGE_PIECES_MAX: u32 = 200;
+const CATCH_UP_PIECES_MAX: u32 = 200;
 
 /// Under a speed limit, a source spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on pieces. On
 /// busy clusters each piece takes longer, so the pauses between pieces grow too, and copying slows
@@ -106,10 +106,10 @@ pub struct Importer {
     /// When the last piece was committed.
     staged_at: Option<Time>,
     /// How many catch-up pieces were requested since the move began or was last frozen.
-    change_pieces: u32,
+    catch_up_pieces: u32,
     /// When the source was asked to freeze the slots of the current move.
     frozen_at: Option<Time>,
-    /// See [`Importer::take_pause`].
+    /// See [`Importer::take_freeze_duration`].
     pause: Option<Duration>,
     /// The store's count of failed moves at the last check.
     failures: u64,
@@ -190,13 +190,13 @@ impl Importer {
 
     /// If the last step completed a move, returns an upper bound on how long writes to its slots
     /// were blocked.
-    pub fn take_pause(&mut self) -> Option<Duration> {
+    pub fn take_freeze_duration(&mut self) -> Option<Duration> {
         self.pause.take()
     }
 
     /// Begins the next move, if there is one.
     fn begin(&mut self, ownership: &Ownership, store: &Store, input: Input) -> Step {
-        (self.frozen_at, self.change_pieces) = (None, 0);
+        (self.frozen_at, self.catch_up_pieces) = (None, 0);
         let totals = store.import_totals();
         if std::mem::replace(&mut self.failures, totals.failed) != totals.failed
             && totals.problem.is_some()
@@ -214,15 +214,15 @@ impl Importer {
     fn copy(&mut self, now: Time, ownership: &Ownership, store: &Store, import: &Import) -> Step {
         let (map, progress) = (ownership.shard_map(), store.import_progress());
         let is_recent = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
-        if is_recent && (progress.is_up_to_date || CHANGE_PIECES_MAX <= self.change_pieces) {
-            self.change_pieces = 0;
+        if is_recent && (progress.is_up_to_date || CATCH_UP_PIECES_MAX <= self.catch_up_pieces) {
+            self.catch_up_pieces = 0;
             self.frozen_at.get_or_insert(now);
             return ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Freeze));
         }
         // Catch-up pieces are fetched without waiting, because otherwise the import might never
         // catch up. Their bytes count towards the speed limit of the next move.
-        if progress.next.has_all_keys() {
-            self.change_pieces = self.change_pieces.saturating_add(1);
+        if progress.next.is_past_first_pass() {
+            self.catch_up_pieces = self.catch_up_pieces.saturating_add(1);
         } else {
             let wait = self.pay_debt(now, speed_limit(map, import));
             let wait = wait.max(self.pause_after_piece(now, map, import));
@@ -278,8 +278,11 @@ impl Importer {
 
     fn ask_for_piece(&self, ownership: &Ownership, import: &Import, from: Cursor) -> Step {
         // Under a low speed limit, pieces are smaller, so that several are sent per second.
-        let limit =
-            if from.has_all_keys() { None } else { speed_limit(ownership.shard_map(), import) };
+        let limit = if from.is_past_first_pass() {
+            None
+        } else {
+            speed_limit(ownership.shard_map(), import)
+        };
         let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
         let bytes_max = self.sizes.piece_bytes.min(tenth);
         ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
@@ -290,7 +293,8 @@ impl Importer {
         let is_limited = map.pace().limit_bytes_per_s != 0;
         let Some(staged_at) = self.staged_at.filter(|_| is_limited) else { return Duration::ZERO };
         let piece_time = staged_at.since(self.asked_at).min(PIECE_TIME_MAX);
-        (staged_at + piece_time * (DUTY_CYCLE_DIVISOR * destinations(map, import) - 1)).since(now)
+        (staged_at + piece_time * (DUTY_CYCLE_DIVISOR * destination_count(map, import) - 1))
+            .since(now)
     }
 
     /// Reduces `debt` by the bytes that the speed limit has allowed since the last call. Returns
@@ -313,11 +317,11 @@ impl Importer {
 fn speed_limit(map: &ShardMap, import: &Import) -> Option<u64> {
     let limit = Some(map.pace().limit_bytes_per_s).filter(|limit| *limit != 0)?;
     // At least 100: with a lower limit, the bytes allowed per short wait would round down to zero.
-    Some((limit / u64::from(destinations(map, import))).max(100))
+    Some((limit / u64::from(destination_count(map, import))).max(100))
 }
 
 /// How many clusters import from the source of this import; at least 1.
-fn destinations(map: &ShardMap, import: &Import) -> u32 {
+fn destination_count(map: &ShardMap, import: &Import) -> u32 {
     map.moves().iter().filter(|it| it.from == import.id.from).count().max(1) as u32
 }
 

@@ -74,7 +74,7 @@ pub struct Report {
     /// Its shard map as JSON, if the caller does not have it yet.
     pub map: Option<Bytes>,
     /// Slots that have moved to this cluster, but that its map does not show there yet; see
-    /// [`Ownership::gained`].
+    /// [`Ownership::gained_slots`].
     pub gained: Vec<(Slot, u32)>,
     /// The number of slots that it serves.
     pub slots_serving: u64,
@@ -127,7 +127,7 @@ impl Report {
             cluster: ownership.cluster().clone(),
             epoch: map.epoch(),
             map: (known < map.epoch()).then(|| map.to_json().into()),
-            gained: ownership.gained(),
+            gained: ownership.gained_slots(),
             slots_serving: ownership.slots_serving() as u64,
             keys: store.key_count(),
             import: ownership.import().cloned(),
@@ -156,7 +156,7 @@ impl Report {
         // Record the new slots of only one cluster per map, so that the epoch rises by exactly one.
         // If a competing map was derived from the same epoch, both maps then have the same new
         // epoch, and the store refuses the one that is applied second.
-        let own = (ownership.cluster(), &ownership.gained());
+        let own = (ownership.cluster(), &ownership.gained_slots());
         let gained = reports.iter().map(|report| (&report.cluster, &report.gained)).chain([own]);
         gained.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {
             let mut next = ours.clone();

@@ -258,7 +258,7 @@ impl Answers {
             // Refuse duplicates: `bytes` would count both answers, but `forget` would subtract only
             // one.
             if !is_retry_key(&key) || answers.contains(key.as_bytes()) {
-                return Err("a retry key is empty, too long or there twice");
+                return Err("a retry key is empty, too long or duplicated");
             }
             answers.insert(key, answered);
         }

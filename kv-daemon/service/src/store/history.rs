@@ -22,7 +22,7 @@ const CHANGE_OVERHEAD_BYTES: u64 = 196;
 
 /// How many changes one compaction forgets at most, unless a single transaction has more. The limit
 /// exists because a node sends no heartbeats while it compacts.
-const FORGOTTEN_MAX: usize = 100_000;
+const COMPACTED_CHANGES_MAX: usize = 100_000;
 
 /// The changes of the revisions from `first` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl History {
     /// The revision to compact to in order to free `bytes` bytes, while dropping at most `count`
     /// changes. `None` if that means dropping all changes. The changes of one revision are kept or
     /// dropped together.
-    pub fn revision_after(&self, mut bytes: u64, count: usize) -> Option<u64> {
+    pub fn compaction_target(&self, mut bytes: u64, count: usize) -> Option<u64> {
         let is_kept = |(at, (_, change)): &(usize, (&EventId, &Change))| {
             let is_kept = bytes == 0 || *at == count;
             bytes = bytes.saturating_sub(change.bytes());
@@ -136,7 +136,7 @@ impl History {
             self.bytes -= change.bytes();
             self.changes.remove(&id);
             forgotten += 1;
-            if forgotten == FORGOTTEN_MAX {
+            if forgotten == COMPACTED_CHANGES_MAX {
                 first = id.revision + 1;
             }
         }
@@ -167,7 +167,7 @@ impl Store {
         (self.history.len() as u64, self.history.bytes())
     }
 
-    /// Forgets the changes before this revision, or the first [`FORGOTTEN_MAX`] of them.
+    /// Forgets the changes before this revision, or the first [`COMPACTED_CHANGES_MAX`] of them.
     pub(super) fn compact(&mut self, revision: u64) {
         let revision = revision.min(self.revision);
         if self.history.first < revision {
@@ -229,7 +229,7 @@ impl Store {
     /// For each key in `range` that has changed since `revision`, returns its record at that
     /// revision (`None` if it did not exist). Overlaying these on the current keys gives the old
     /// state.
-    pub(super) fn records_before(
+    pub(super) fn old_records_at(
         &self,
         range: &KeyRange,
         revision: u64,
@@ -238,14 +238,14 @@ impl Store {
         if revision < oldest {
             return Err(Compacted { oldest });
         }
-        let mut undone = BTreeMap::new();
+        let mut old_records = BTreeMap::new();
         for (_, change) in self.history.from(EventId { revision: revision + 1, number: 0 }) {
             if range.contains(change.key.as_bytes()) {
                 // The key's record at `revision` is the `before` of its first later change.
-                undone.entry(&change.key).or_insert(change.before.as_ref());
+                old_records.entry(&change.key).or_insert(change.before.as_ref());
             }
         }
-        Ok(undone)
+        Ok(old_records)
     }
 }
 

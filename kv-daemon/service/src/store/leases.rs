@@ -327,7 +327,7 @@ impl Leases {
     pub fn restore(stored: StoredLeases) -> Result<Leases, &'static str> {
         let StoredLeases { last_number, last_id, .. } = stored;
         if COUNTER_MAX < last_number.max(last_id) {
-            return Err("a lease with a number that no store reaches");
+            return Err("a lease counter is impossibly large");
         }
         let mut leases = Leases { last_number, last_id, ..Leases::default() };
         let mut last = 0;
@@ -351,7 +351,7 @@ impl Leases {
             }
             let lease = leases.get(number).ok_or("a key has a lease that does not exist")?;
             if lease.id == 0 && lease.key_count != 0 {
-                return Err("two keys have the same lease without an id");
+                return Err("two keys share a private lease");
             }
             leases.attach(&key, number);
         }

@@ -67,7 +67,7 @@ use crate::store::record::{Key, Stored};
 pub const LIST_BYTES_MAX: usize = 8 << 20;
 
 /// The size counted for each item of a result, in addition to its key and value.
-const ITEM_BYTES: usize = 100;
+const ITEM_OVERHEAD_BYTES: usize = 100;
 
 /// The replicated state. A clone is a view that does not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -261,8 +261,8 @@ impl Store {
     /// Visits all changes since then.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, Compacted> {
         let range = KeyRange::of_key(key);
-        let undone = self.records_before(&range, revision)?;
-        let stored = match undone.into_values().next() {
+        let old_records = self.old_records_at(&range, revision)?;
+        let stored = match old_records.into_values().next() {
             Some(before) => before,
             None => self.map.get(key),
         };
@@ -283,15 +283,15 @@ impl Store {
     /// Reads one page as it was at `revision`, which must not exceed the store's revision. Visits
     /// all changes since then.
     pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<Listed, Compacted> {
-        let undone = self.records_before(&query.range, revision)?;
+        let old_records = self.old_records_at(&query.range, revision)?;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
         let is_on_page = |key: &Key| match after {
             Some(after) if query.reverse => key.as_bytes() < after,
             Some(after) => after < key.as_bytes(),
             None => true,
         };
-        let unchanged = self.matching(query).filter(|(key, _)| !undone.contains_key(key));
-        let restored = undone.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
+        let unchanged = self.matching(query).filter(|(key, _)| !old_records.contains_key(key));
+        let restored = old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
         let restored = restored.filter(|(key, _)| is_on_page(key));
         Ok(match query.reverse {
             false => page(query, revision, merge(unchanged, restored, Key::lt)),

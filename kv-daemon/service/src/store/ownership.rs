@@ -80,7 +80,7 @@ impl SetMap {
         let len = usize::from(reader.u8("length of a name")?);
         let name = reader.bytes(len, "name")?;
         let name = std::str::from_utf8(&name).ok().and_then(MemberId::new);
-        let cluster = name.ok_or_else(|| reader.malformed("invalid name of a cluster"))?;
+        let cluster = name.ok_or_else(|| reader.malformed("invalid cluster name"))?;
         Ok(SetMap { cluster, text: reader.rest() })
     }
 }

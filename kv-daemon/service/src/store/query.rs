@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::command::Refusal;
 use super::record::{Key, Stored};
-use super::{Compacted, ITEM_BYTES, Store, merge};
+use super::{Compacted, ITEM_OVERHEAD_BYTES, Store, merge};
 use crate::key_range::KeyRange;
 use crate::request::{ListShape, Listed};
 
@@ -93,10 +93,11 @@ impl Store {
         if self.revision < revision {
             return Err(Refusal::FutureRevision { current: self.revision });
         }
-        let undone = self.records_before(&query.range, revision);
-        let undone = undone.map_err(|Compacted { oldest }| Refusal::Compacted { oldest })?;
-        let unchanged = self.range(&query.range).filter(|(key, _)| !undone.contains_key(key));
-        let restored = undone.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
+        let old_records = self.old_records_at(&query.range, revision);
+        let old_records =
+            old_records.map_err(|Compacted { oldest }| Refusal::Compacted { oldest })?;
+        let unchanged = self.range(&query.range).filter(|(key, _)| !old_records.contains_key(key));
+        let restored = old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
 
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
         let needs_sorting = query.sort_by != SortBy::Key || query.reverse;
@@ -115,7 +116,7 @@ impl Store {
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, stored) in selected.iter().take(limit) {
             let record = stored.to_item(query.shape);
-            bytes += ITEM_BYTES + key.as_bytes().len() + record.value.len();
+            bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value.len();
             if bytes_max < bytes && !items.is_empty() {
                 return Err(Refusal::ResultsTooLarge);
             }

@@ -69,7 +69,7 @@ impl Key {
 
 impl Stored {
     /// Whether the record's revisions and version are valid for a store at `revision`.
-    pub fn is_possible_at(&self, revision: u64) -> bool {
+    pub fn is_valid_at(&self, revision: u64) -> bool {
         1 <= self.create_revision
             && self.create_revision <= self.mod_revision
             && self.mod_revision <= revision

@@ -128,7 +128,7 @@ impl SharedStore {
         // Free a little extra, so that the next compaction is not due immediately.
         let bytes = excess + bytes_max / 16;
         let (first, last) = (store.oldest_revision(), store.revision());
-        let revision = store.history.revision_after(bytes, count).unwrap_or(last);
+        let revision = store.history.compaction_target(bytes, count).unwrap_or(last);
         // At least one revision is dropped, even if it has more than `count` changes.
         let revision = revision.max(first + 1).min(last);
         (first < revision).then_some(revision)
@@ -155,7 +155,7 @@ impl SharedStore {
     }
 
     /// The revision at which this cluster last started or stopped serving slots; 0 if it never did.
-    pub fn last_move(&self) -> u64 {
+    pub fn last_move_revision(&self) -> u64 {
         self.read().moves.boundaries.last()
     }
 
@@ -259,13 +259,13 @@ impl StateMachine for SharedStore {
             Restore::Piece(piece) => {
                 let restoring = self.restoring.as_mut();
                 restoring
-                    .ok_or_else(|| Malformed::new("a piece of a snapshot before its beginning"))?
+                    .ok_or_else(|| Malformed::new("got a snapshot piece before the restore began"))?
                     .read_piece(&piece)?;
             }
             Restore::End => {
                 let restoring = self.restoring.take();
                 let store = restoring
-                    .ok_or_else(|| Malformed::new("the end of a snapshot before its beginning"))?
+                    .ok_or_else(|| Malformed::new("got the snapshot end before the restore began"))?
                     .finish()?;
                 self.replace(store);
             }

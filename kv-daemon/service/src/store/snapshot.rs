@@ -342,10 +342,10 @@ impl SnapshotDecoder {
     pub fn read_piece(&mut self, piece: &[u8]) -> Result<(), Malformed> {
         if piece.is_empty() || PIECE_BYTES_MAX < piece.len() {
             self.next = Field::Refused;
-            return Err(malformed(format_args!("a piece of {} bytes", piece.len())));
+            return Err(malformed(format_args!("invalid piece size: {} bytes", piece.len())));
         }
         if matches!(self.next, Field::Refused) {
-            return Err(malformed(format_args!("a piece after a refused one")));
+            return Err(malformed(format_args!("an earlier piece was refused")));
         }
         let (mut left, mut left_at_yield) = (piece, piece.len());
         loop {
@@ -413,7 +413,7 @@ impl SnapshotDecoder {
                 self.store.revision = fields.get_u64_le();
                 if COUNTER_MAX < self.store.revision {
                     let revision = self.store.revision;
-                    return Err(malformed(format_args!("a store at revision {revision}")));
+                    return Err(malformed(format_args!("revision {revision} is too large")));
                 }
                 self.record_count = fields.get_u64_le();
                 self.store.history = History::starting_at(fields.get_u64_le());
@@ -423,7 +423,7 @@ impl SnapshotDecoder {
                 if codec::BYTES_MAX < self.extras_length {
                     let length = self.extras_length;
                     return Err(malformed(format_args!(
-                        "leases, answers and moves of {length} bytes"
+                        "leases, answers and moves are too large: {length} bytes"
                     )));
                 }
                 match ownership_length {
@@ -432,7 +432,7 @@ impl SnapshotDecoder {
                         self.expect(Field::Ownership, length)
                     }
                     length => {
-                        return Err(malformed(format_args!("an ownership of {length} bytes")));
+                        return Err(malformed(format_args!("ownership too large: {length} bytes")));
                     }
                 }
             }
@@ -571,15 +571,15 @@ impl SnapshotDecoder {
     ) -> Result<(), Malformed> {
         if key_length == 0 || KEY_BYTES_MAX < key_length || VALUE_BYTES_MAX < value_length as u64 {
             return Err(malformed(format_args!(
-                "key of {key_length}, value of {value_length} bytes"
+                "invalid length: key of {key_length}, value of {value_length} bytes"
             )));
         }
         let Stored { create_revision, mod_revision, version, .. } = *stored;
         let revision = self.store.revision;
-        if !stored.is_possible_at(revision.max(self.store.moves.source_revision)) {
+        if !stored.is_valid_at(revision.max(self.store.moves.source_revision)) {
             return Err(malformed(format_args!(
-                "a record created at {create_revision}, changed at {mod_revision}, written \
-                 {version} times in a store at {revision}"
+                "impossible revisions: a record created at {create_revision}, changed at \
+                 {mod_revision}, written {version} times in a store at {revision}"
             )));
         }
         Ok(())

@@ -8,7 +8,7 @@ use super::history::Change;
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{Key, Stored, value_to_keep};
-use super::{ITEM_BYTES, LIST_BYTES_MAX, Store};
+use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
 use crate::request::{EventId, ListShape, Listed, OperationResult, Record, TransactionResult};
 use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
@@ -215,7 +215,7 @@ impl Execution<'_> {
             }
             Operation::Query(query) => {
                 self.count_query(&query)?;
-                self.listed(self.store.query(&query, LIST_BYTES_MAX)?)?
+                self.list_result(self.store.query(&query, LIST_BYTES_MAX)?)?
             }
             Operation::Delete(Keys::One(key)) => {
                 OperationResult::Deleted { deleted: self.store.delete(&key, self.revision) }
@@ -235,7 +235,7 @@ impl Execution<'_> {
                 if query.shape == ListShape::Count {
                     self.visits.count(self.store.range(&query.range))?;
                 }
-                self.listed(self.store.list(&query))?
+                self.list_result(self.store.list(&query))?
             }
             Operation::Expire { key, expiry } => OperationResult::Expires {
                 found: self
@@ -255,8 +255,9 @@ impl Execution<'_> {
         Ok(())
     }
 
-    fn listed(&mut self, listed: Listed) -> Result<OperationResult, Refusal> {
-        let length = |(key, record): &(Bytes, Record)| ITEM_BYTES + key.len() + record.value.len();
+    fn list_result(&mut self, listed: Listed) -> Result<OperationResult, Refusal> {
+        let length =
+            |(key, record): &(Bytes, Record)| ITEM_OVERHEAD_BYTES + key.len() + record.value.len();
         self.count_bytes(listed.items.iter().map(length).sum())?;
         Ok(OperationResult::Listed(Box::new(listed)))
     }

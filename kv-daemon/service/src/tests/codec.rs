@@ -8,7 +8,7 @@ use super::*;
 use crate::codec::{decode_request, decode_result, encode_request, encode_result};
 use crate::request::{
     Answer, Failure, LeaseAction, LeaseInfo, ListQuery, Listed, Outcome, ReadLevel, Reason, Record,
-    TTL_MS,
+    TTL_MS_RANGE,
 };
 use crate::sharding::{ShardAnswer, ShardRequest};
 
@@ -131,7 +131,7 @@ fn any_retry_key() -> impl Strategy<Value = Option<Bytes>> {
 fn any_lease_action() -> impl Strategy<Value = LeaseAction> {
     let id = || 1..u64::MAX;
     prop_oneof![
-        (any::<u64>(), TTL_MS).prop_map(|(id, ttl_ms)| LeaseAction::Grant { id, ttl_ms }),
+        (any::<u64>(), TTL_MS_RANGE).prop_map(|(id, ttl_ms)| LeaseAction::Grant { id, ttl_ms }),
         id().prop_map(|id| LeaseAction::Revoke { id }),
         id().prop_map(|id| LeaseAction::Renew { id }),
         id().prop_map(|id| LeaseAction::Show { id }),

@@ -8,7 +8,7 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 use super::call::ms;
 use super::snapshot::{pieces, restore};
 use super::*;
-use crate::request::{Expiry, TTL_MS};
+use crate::request::{Expiry, TTL_MS_RANGE};
 use crate::store::command::{Keys, Operation, Refusal};
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
@@ -246,7 +246,7 @@ fn a_snapshot_with_invalid_leases_does_no_harm() {
 #[test]
 fn a_time_to_live_can_be_ten_years() {
     let ten_years = parse_duration("87600h").unwrap().as_millis();
-    assert_eq!(ten_years, u128::from(*TTL_MS.end()));
+    assert_eq!(ten_years, u128::from(*TTL_MS_RANGE.end()));
 }
 
 /// Lease ids are not reused, because a client that has not noticed the end of its lease could

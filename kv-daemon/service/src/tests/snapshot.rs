@@ -144,13 +144,13 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
     let with_change = |at, byte| changed(&with_history, change + at, byte);
     let cases: Vec<(&str, Vec<Bytes>, &str)> = vec![
         ("nothing", vec![], "it ends after 0 of 0 records"),
-        ("an empty piece", vec![Bytes::new()], "a piece of 0 bytes"),
-        ("a piece too large", vec![too_large], "a piece of 1048577 bytes"),
+        ("an empty piece", vec![Bytes::new()], "invalid piece size: 0 bytes"),
+        ("a piece too large", vec![too_large], "invalid piece size: 1048577 bytes"),
         ("another version", with(0, 3), "version 3, only 5 is known"),
-        ("an impossible revision", with(8, 0xff), "a store at revision 18374686479671623"),
+        ("an impossible revision", with(8, 0xff), "revision 18374686479671623"),
         ("an impossible version", with(first + 23, 0xff), "written 18374686479671623681 times"),
         ("invalid ownership", with(33, 2), "invalid ownership: "),
-        ("a huge ownership", with(36, 4), "an ownership of 67108864 bytes"),
+        ("a huge ownership", with(36, 4), "ownership too large: 67108864 bytes"),
         ("invalid leases", with(37, 2), "invalid leases, answers or moves: "),
         ("one record too few", with(9, 3), "it ends after 2 of 3 records"),
         ("one record too many", with(9, 1), "bytes after the end"),

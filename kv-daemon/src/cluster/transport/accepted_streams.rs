@@ -111,7 +111,7 @@ impl Shared {
         };
         if peer.remove_answer_writer(kind, &answers) {
             debug!("the {} stream from {sender} ended: {reason}", kind.name());
-            self.connection_broke(&peer);
+            self.handle_broken_connection(&peer);
         }
     }
 
@@ -137,9 +137,9 @@ impl Shared {
                 Err(reason) => return reason,
             };
             let Some(core) = self.core.get() else { continue };
-            stream.syncing_since.store(self.now().0.max(1), Ordering::Relaxed);
+            stream.syncing_since_ns.store(self.now().0.max(1), Ordering::Relaxed);
             core.receive_and_sync(requests);
-            stream.syncing_since.store(0, Ordering::Relaxed);
+            stream.syncing_since_ns.store(0, Ordering::Relaxed);
             stream.sync_finished.notify_waiters();
         }
     }
@@ -183,19 +183,19 @@ pub(super) struct LogStream {
     socket: Option<std::net::TcpStream>,
     /// When the log thread delivered appends and began to wait for their sync, in nanoseconds on
     /// the clock of [`Shared::now`]. 0 while the thread is not waiting.
-    syncing_since: AtomicU64,
+    syncing_since_ns: AtomicU64,
     /// Notified when the log thread has finished waiting for a sync.
     sync_finished: Notify,
 }
 
 impl LogStream {
     fn new(reader: MessageReader, socket: Option<std::net::TcpStream>) -> LogStream {
-        let (syncing_since, sync_finished) = (AtomicU64::new(0), Notify::new());
-        LogStream { reader: Mutex::new(reader), socket, syncing_since, sync_finished }
+        let (syncing_since_ns, sync_finished) = (AtomicU64::new(0), Notify::new());
+        LogStream { reader: Mutex::new(reader), socket, syncing_since_ns, sync_finished }
     }
 
     fn is_sync_slow(&self, now: Time) -> bool {
-        let since = self.syncing_since.load(Ordering::Relaxed);
+        let since = self.syncing_since_ns.load(Ordering::Relaxed);
         since != 0 && SLOW_SYNC < now.since(Time(since))
     }
 }

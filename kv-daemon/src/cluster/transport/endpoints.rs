@@ -133,8 +133,8 @@ impl Endpoints {
         upgrade: Option<OnUpgrade>,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
-        let Some(endpoint) = Endpoint::named(name) else {
-            let detail = format!("there is no /raft/{name}");
+        let Some(endpoint) = Endpoint::from_name(name) else {
+            let detail = format!("there is no endpoint /raft/{name}");
             return Err(RequestRefused::other(StatusCode::NOT_FOUND, "Not found", detail));
         };
         let is_allowed = match endpoint {
@@ -186,7 +186,7 @@ impl Endpoints {
 pub(super) type BodyChunks = Pin<Box<dyn Stream<Item = Result<Bytes, String>> + Send>>;
 
 impl Endpoint {
-    fn named(name: &str) -> Option<Endpoint> {
+    fn from_name(name: &str) -> Option<Endpoint> {
         Some(match name {
             "hello" => Endpoint::Hello,
             "pre-vote" | "request-vote" | "heartbeat" | "timeout-now" | "read-index"
@@ -220,7 +220,7 @@ impl Shared {
         }
         self.check_link(headers.cluster, headers.from, headers.to)?;
         if let Some(from) = headers.from {
-            self.peer(from).reachability.request_received();
+            self.peer(from).reachability.record_incoming_request();
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ impl Shared {
             )));
         }
         if from.is_some_and(|from| !self.has_room_for(from)) {
-            return Err(RequestRefused::unavailable("too many nodes have sent messages"));
+            return Err(RequestRefused::unavailable("this node already has too many peers"));
         }
         Ok(())
     }
@@ -375,7 +375,7 @@ async fn collect(mut body: BodyChunks, bytes_max: usize) -> Result<BytesMut, Req
     while let Some(chunk) = body.next().await {
         let chunk = chunk.map_err(RequestRefused::malformed)?;
         if bytes_max < bytes.len() + chunk.len() {
-            let detail = format!("the body has more than {bytes_max} bytes");
+            let detail = format!("the body is larger than {bytes_max} bytes");
             let status = StatusCode::PAYLOAD_TOO_LARGE;
             return Err(RequestRefused::other(status, "Payload too large", detail));
         }

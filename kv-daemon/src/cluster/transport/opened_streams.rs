@@ -107,25 +107,25 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         );
         match opened.await {
             Ok((control, log)) => {
-                peer.reachability.succeeded();
-                peer.streams.control.with_outgoing(|outgoing| outgoing.connected(shared.now()));
+                peer.reachability.record_success();
+                peer.streams.control.with_outgoing(|outgoing| outgoing.on_connect(shared.now()));
                 if std::mem::take(&mut answer_was_overdue) {
-                    peer.streams_replaced();
+                    peer.notify_streams_replaced();
                 }
                 let opened_at = Instant::now();
                 match exchange_messages(&shared, &peer, control, log).await {
                     StreamEnd::AnswerOverdue => {
                         answer_was_overdue = true;
-                        peer.failed("no answer in time");
+                        peer.record_failure("no answer in time");
                     }
                     StreamEnd::Broken(reason) => {
                         log::debug!("the streams to {} ended: {reason}", peer.id);
                         if opened_at.elapsed() < STABLE_AFTER {
-                            peer.failed(&reason);
+                            peer.record_failure(&reason);
                         } else {
                             peer.errors.fetch_add(1, Ordering::Relaxed);
                         }
-                        shared.connection_broke(&peer);
+                        shared.handle_broken_connection(&peer);
                     }
                     StreamEnd::Stopping => return,
                 }
@@ -197,7 +197,7 @@ async fn exchange_messages(
     let read_control = control_reader.deliver_all(|answers| {
         let now = shared.now();
         streams.control.with_outgoing(|outgoing| {
-            answers.iter().for_each(|answer| outgoing.heard(now, answer));
+            answers.iter().for_each(|answer| outgoing.on_message(now, answer));
         });
         shared.deliver(answers);
     });
@@ -220,13 +220,13 @@ async fn exchange_messages(
         reason = read_control => StreamEnd::Broken(reason),
         reason = read_log => StreamEnd::Broken(reason),
         _ = &mut write_log.0 => StreamEnd::Broken("writing to the log stream failed".to_owned()),
-        () = answer_overdue(shared, peer) => StreamEnd::AnswerOverdue,
+        () = wait_for_overdue_answer(shared, peer) => StreamEnd::AnswerOverdue,
         _ = stopping.wait_for(|stop| *stop) => StreamEnd::Stopping,
     }
 }
 
 /// Returns when an answer of the peer on the control stream is overdue.
-async fn answer_overdue(shared: &Shared, peer: &Peer) {
+async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
     loop {
         let lost_at = peer.streams.control.with_outgoing(|outgoing| outgoing.lost_at());
         let now = shared.now();
@@ -237,7 +237,7 @@ async fn answer_overdue(shared: &Shared, peer: &Peer) {
             // No answer is outstanding, so mark the peer as reachable. A probe (a test connection,
             // see `shared.rs`) may have marked it unreachable while these streams were being
             // opened.
-            peer.reachability.succeeded();
+            peer.reachability.record_success();
         }
         // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue
         // before we wake.

@@ -111,26 +111,26 @@ impl Peer {
     }
 
     /// Counts an error and marks the peer as unreachable.
-    pub(super) fn failed(&self, error: &str) {
+    pub(super) fn record_failure(&self, error: &str) {
         self.errors.fetch_add(1, Ordering::Relaxed);
-        self.reachability.failed(error);
+        self.reachability.record_failure(error);
     }
 
     /// Records why a request to the peer failed.
     pub(super) fn record_error(&self, error: PeerError) {
         match error {
             PeerError::NoAddress => self.reachability.retry_soon(),
-            PeerError::NotReady(why) => self.reachability.not_ready(&why),
-            PeerError::Failed(error) => self.failed(&error),
+            PeerError::NotReady(why) => self.reachability.record_not_ready(&why),
+            PeerError::Failed(error) => self.record_failure(&error),
             PeerError::Refused(explanation) => {
                 self.errors.fetch_add(1, Ordering::Relaxed);
-                self.reachability.refused(explanation);
+                self.reachability.record_refusal(explanation);
             }
         }
     }
 
     /// Notifies the tasks that watch [`Peer::reconnects`].
-    pub(super) fn streams_replaced(&self) {
+    pub(super) fn notify_streams_replaced(&self) {
         self.reconnects.send_modify(|count| *count += 1);
     }
 
@@ -145,7 +145,7 @@ impl Peer {
         let previous = lock(&self.answer_writers)[kind as usize].replace(writer.clone());
         if let Some(previous) = previous {
             previous.close();
-            self.streams_replaced();
+            self.notify_streams_replaced();
         }
     }
 

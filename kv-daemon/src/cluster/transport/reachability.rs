@@ -107,7 +107,7 @@ impl Reachability {
     }
 
     /// Records that the peer has accepted a connection or answered a request.
-    pub(super) fn succeeded(&self) {
+    pub(super) fn record_success(&self) {
         let mut state = lock(&self.state);
         state.has_heard_from_peer = true;
         if state.last_attempt == LastAttempt::Succeeded
@@ -132,7 +132,7 @@ impl Reachability {
 
     /// Records that the peer has sent a request to this node. The next attempt to reach the peer
     /// then need not wait.
-    pub(super) fn request_received(&self) {
+    pub(super) fn record_incoming_request(&self) {
         let mut state = lock(&self.state);
         state.has_heard_from_peer = true;
         if state.refusal.is_none() && state.retry_at.take().is_some() {
@@ -143,19 +143,19 @@ impl Reachability {
     }
 
     /// Records that an attempt failed, or that an answer was not valid.
-    pub(super) fn failed(&self, error: &str) {
-        self.failed_attempt(error, 0);
+    pub(super) fn record_failure(&self, error: &str) {
+        self.record_failed_attempt(error, 0);
     }
 
     /// Records that the peer is running but does not accept messages, because it is still joining
     /// or is stopping.
-    pub(super) fn not_ready(&self, why: &str) {
-        self.failed_attempt(why, NOT_READY_MAX);
+    pub(super) fn record_not_ready(&self, why: &str) {
+        self.record_failed_attempt(why, NOT_READY_MAX);
     }
 
     /// Records a failure and schedules the retry. The first `unlogged_max` failures in a row are
     /// not logged.
-    fn failed_attempt(&self, error: &str, unlogged_max: u32) {
+    fn record_failed_attempt(&self, error: &str, unlogged_max: u32) {
         let mut state = lock(&self.state);
         if !state.is_outage_logged && unlogged_max <= state.failures {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
@@ -177,7 +177,7 @@ impl Reachability {
     }
 
     /// Records that the peer refuses this node's messages, with the peer's explanation.
-    pub(super) fn refused(&self, explanation: String) {
+    pub(super) fn record_refusal(&self, explanation: String) {
         let mut state = lock(&self.state);
         if state.refusal.as_ref() != Some(&explanation) {
             warn!("peer {} refuses this node: {explanation}", state.peer_name);

@@ -71,7 +71,7 @@ impl Shared {
             if has_replaced_chunk {
                 peer.dropped.fetch_add(1, Ordering::Relaxed);
             }
-            return self.start(&peer, PeerTask::Snapshots);
+            return self.ensure_task_started(&peer, PeerTask::Snapshots);
         };
         let writer = peer.streams.writer(kind);
         if writer.queue(now, message) {
@@ -79,7 +79,7 @@ impl Shared {
                 writer.flush();
             }
         } else {
-            self.start(&peer, PeerTask::Streams);
+            self.ensure_task_started(&peer, PeerTask::Streams);
             peer.streams.message_queued.notify_one();
         }
     }
@@ -103,7 +103,7 @@ impl Shared {
     }
 
     /// Starts this task for the peer unless it was started before.
-    pub(super) fn start(self: &Arc<Self>, peer: &Arc<Peer>, task: PeerTask) {
+    pub(super) fn ensure_task_started(self: &Arc<Self>, peer: &Arc<Peer>, task: PeerTask) {
         if peer.started[task as usize].swap(true, Ordering::Relaxed) {
             return;
         }
@@ -175,7 +175,7 @@ impl Shared {
     /// Call this when a connection from or to the peer broke. If the peer's process is gone, the
     /// core is notified at once, so that a killed leader is replaced without waiting for the
     /// election timeout.
-    pub(super) fn connection_broke(self: &Arc<Self>, peer: &Arc<Peer>) {
+    pub(super) fn handle_broken_connection(self: &Arc<Self>, peer: &Arc<Peer>) {
         if *self.stopping.borrow() || !peer.reachability.begin_probe() {
             return;
         }
@@ -198,7 +198,7 @@ async fn probe(shared: Arc<Shared>, peer: Arc<Peer>) {
         for pause in PAUSES {
             sleep(pause).await;
             let Err(error) = kv_client::connect::connect(&address, None).await else { continue };
-            peer.failed(&error.text);
+            peer.record_failure(&error.text);
             is_gone = error.refused_everywhere;
             break;
         }

@@ -126,12 +126,12 @@ async fn send(
                 }
                 _ => return Err(PeerError::Failed("the answer is not valid".to_owned())),
             };
-            peer.reachability.succeeded();
+            peer.reachability.record_success();
             shared.deliver(vec![answer]);
             Ok(())
         }
         StatusCode::NO_CONTENT => {
-            peer.reachability.succeeded();
+            peer.reachability.record_success();
             Ok(())
         }
         other => Err(PeerError::from_response(other, detail_of(&body))),

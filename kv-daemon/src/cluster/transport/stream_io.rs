@@ -27,7 +27,7 @@ use tokio_rustls::TlsStream;
 
 use crate::cluster::transport::shared::lock;
 use crate::connection::timeouts::TimedStream;
-use kv_client::connect::prepare;
+use kv_client::connect::configure_socket;
 use kv_client::stream::Stream;
 
 /// If more bytes than this are queued, the sending thread leaves them all to the writing task.
@@ -87,7 +87,7 @@ impl UpgradedStream {
                 (parts.io.into_inner().into_inner(), parts.read_buf)
             }
         };
-        prepare(stream.socket())?;
+        configure_socket(stream.socket())?;
         let stream = match stream {
             Stream::Plain(stream) => MovableStream::Plain(stream.into_std()?),
             Stream::Tls(stream) => MovableStream::Tls(stream),
@@ -211,10 +211,10 @@ impl MessageWriter {
     /// Drops the connection, if any, and the queued messages. Nothing is written to the old
     /// connection after this, even if its task has not ended yet.
     pub(super) fn disconnect(&self) {
-        self.disconnect_from(&mut lock(&self.state));
+        self.disconnect_locked(&mut lock(&self.state));
     }
 
-    fn disconnect_from(&self, state: &mut State) {
+    fn disconnect_locked(&self, state: &mut State) {
         state.generation += 1;
         state.socket = None;
         state.waker = None;
@@ -258,7 +258,7 @@ impl MessageWriter {
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            outgoing.written(written);
+            outgoing.advance(written);
             total_written += written;
             self.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
         }
@@ -276,7 +276,7 @@ impl Drop for DisconnectOnDrop<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.writer.state);
         if state.generation == self.connection {
-            self.writer.disconnect_from(&mut state);
+            self.writer.disconnect_locked(&mut state);
         }
     }
 }

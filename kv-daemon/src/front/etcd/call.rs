@@ -21,7 +21,7 @@ const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUE_OVERHEAD_BYTES: usize = 512;
 /// How long a stream sleeps before it tries again to reserve memory.
-pub const MEMORY_INTERVAL: Duration = Duration::from_millis(20);
+pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Carries the encoded messages of one call.
 pub trait Transport: Send {
@@ -98,7 +98,7 @@ impl<'a> Call<'a> {
                 Err(status) if self.context.shared.limits.write_timeout < begin.elapsed() => {
                     return Err(status);
                 }
-                Err(_) => tokio::time::sleep(MEMORY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
             }
         }
     }
@@ -136,6 +136,7 @@ async fn encode(
 /// The error for a response that does not fit in memory. On `Unavailable`, etcd clients retry reads
 /// but not writes.
 fn no_memory_for_answer() -> Status {
-    let why = "the request was carried out, but too many large answers wait to be read; ask for less at a time";
+    let why = "the request was executed, but too many large responses are still unread; request \
+        less data at a time";
     Status::new(Code::Unavailable, why)
 }

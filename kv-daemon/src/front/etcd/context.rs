@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::errors::{of_failure, of_reason, several_clusters};
+use super::errors::{from_failure, from_reason, several_clusters};
 use super::methods::Method;
 use crate::connection::allowance::{Allowance, Reservation};
 use crate::connection::tls::Caller;
@@ -129,7 +129,7 @@ impl Context {
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
-        if self.needs_leader && self.is_long_without_leader() {
+        if self.needs_leader && self.is_leaderless_too_long() {
             return Err(Status::NO_LEADER);
         }
         Ok(())
@@ -137,31 +137,35 @@ impl Context {
 
     /// Whether this node has had no leader for `LEADERLESS_MAX`, which is longer than an election
     /// takes.
-    fn is_long_without_leader(&self) -> bool {
+    fn is_leaderless_too_long(&self) -> bool {
         let Some(serving) = self.shared.node.serving() else { return true };
         let (status, now) = (serving.handle.status(), serving.handle.now());
         status.leader().is_none()
-            && LEADERLESS_MAX < now.since(serving.contact(&status).unwrap_or_default().min(now))
+            && LEADERLESS_MAX
+                < now.since(serving.refresh_last_contact(&status).unwrap_or_default().min(now))
     }
 
     pub fn serving(&self) -> Result<&Serving, Status> {
-        self.shared.node.require_serving().map_err(of_reason)
+        self.shared.node.require_serving().map_err(from_reason)
     }
 
     /// Serves a request, if the client may send it.
-    pub async fn ask(&self, request: Request) -> Result<Answer, Status> {
+    pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
         if let Some(access) = &self.access {
             access.check(&request)?;
         }
-        let answer =
-            self.shared.node.ask(request, Instant::now() + TIMEOUT, RequestOrigin::default());
-        answer.await.map_err(of_failure)
+        let answer = self.shared.node.serve_request(
+            request,
+            Instant::now() + TIMEOUT,
+            RequestOrigin::default(),
+        );
+        answer.await.map_err(from_failure)
     }
 
     /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling
     /// handler must check which keys the client may see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
-        self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(of_failure)
+        self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(from_failure)
     }
 
     /// Fails if the client may not use `range`, or if the range may contain keys of several

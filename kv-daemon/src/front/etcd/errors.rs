@@ -8,16 +8,16 @@ use kv_proto::status::{Code, Status};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// A write that may have been applied is reported as "timed out", so that clients do not repeat it.
-pub fn of_failure(Failure { reason, outcome }: Failure) -> Status {
+pub fn from_failure(Failure { reason, outcome }: Failure) -> Status {
     match (outcome, reason) {
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
-        (_, reason) => of_reason(reason),
+        (_, reason) => from_reason(reason),
     }
 }
 
 /// The error of a request that has changed nothing.
-pub fn of_reason(reason: Reason) -> Status {
+pub fn from_reason(reason: Reason) -> Status {
     match reason {
         Reason::NoLeader
         | Reason::LeaderLost
@@ -40,7 +40,8 @@ pub fn of_reason(reason: Reason) -> Status {
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
-            "a transaction, a delete or a lease has at most 100,000 keys, and half as many with prev_kv",
+            "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \
+             prev_kv)",
         ),
         Reason::SeveralClusters { owners } => several_clusters(owners.keys()),
         Reason::Moved(moved) => {
@@ -48,7 +49,7 @@ pub fn of_reason(reason: Reason) -> Status {
             Status::new(Code::FailedPrecondition, format!("the key belongs to {owner}: ask {urls}"))
         }
         Reason::Unreachable { cluster } | Reason::MapMissing { cluster } => {
-            Status::new(Code::Unavailable, format!("the cluster {cluster} does not serve its keys"))
+            Status::new(Code::Unavailable, format!("the cluster {cluster} is not serving its keys"))
         }
         Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
@@ -104,7 +105,7 @@ mod tests {
     #[test]
     fn a_write_that_may_have_been_applied_has_timed_out() {
         for reason in [Reason::ShuttingDown, Reason::LeaderLost, Reason::NoSpace] {
-            let text = |outcome| of_failure(Failure { reason: reason.clone(), outcome }).message;
+            let text = |outcome| from_failure(Failure { reason: reason.clone(), outcome }).message;
             assert!(text(Some(Outcome::Unknown)).contains("timed out"));
             assert!(!text(Some(Outcome::NotApplied)).contains("timed out"));
         }

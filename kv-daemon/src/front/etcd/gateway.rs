@@ -55,7 +55,7 @@ async fn answer(
     headers: &HeaderMap,
     body: Pin<&mut BodyStream<'_>>,
 ) -> Result<Response, Status> {
-    let method = Method::of_json(path)?;
+    let method = Method::from_json_path(path)?;
     if verb != http::Method::POST {
         return Err(Status::new(Code::Unimplemented, "send this request with POST"));
     }
@@ -74,7 +74,7 @@ async fn answer(
         return Ok(Response::new(responses.try_recv().expect("the handler responded").into()));
     }
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
-        return Err(Status::invalid("the body has no request"));
+        return Err(Status::invalid("the body contains no request"));
     }
     tokio::spawn(async move {
         if let Err(status) = (Call { context, transport: &mut transport }).serve().await {

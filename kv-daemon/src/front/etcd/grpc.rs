@@ -36,7 +36,7 @@ pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
     Arc::new(move |caller| {
         let connection = Arc::new(Connection::new(Arc::clone(&shared), caller));
         Box::new(move |request, respond| {
-            let method = Method::of_grpc(request.uri().path());
+            let method = Method::from_grpc_path(request.uri().path());
             let is_stream = method.as_ref().is_ok_and(|it| it.is_stream);
             let call = serve(Arc::clone(&connection), method, request, respond);
             if !is_stream {
@@ -60,7 +60,7 @@ async fn serve(
     {
         let mut response = response_head();
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        let why = Status::invalid("HTTP/2 is only for gRPC here: use HTTP/1.1");
+        let why = Status::invalid("this server supports HTTP/2 only for gRPC: use HTTP/1.1");
         insert_status(response.headers_mut(), Err(why));
         let _ = respond.send_response(response, true);
         return;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::context::Context;
-use super::errors::{internal, of_reason};
+use super::errors::{from_reason, internal};
 use super::{convert, transaction};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -28,7 +28,9 @@ pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<Range
         return Box::pin(query(context, request, level)).await;
     }
     let get = Request::Get { key: convert::key(&request.key)?, revision: None, level };
-    let Answer::Got { record, revision } = context.ask(get).await? else { return Err(internal()) };
+    let Answer::Got { record, revision } = context.serve_request(get).await? else {
+        return Err(internal());
+    };
     Ok(convert::get_response(context.header_at(revision), request.key, record))
 }
 
@@ -61,9 +63,9 @@ async fn query(
         Some(Ok(response)) => Ok(response),
         Some(Err(Refusal::ResultsTooLarge)) => Err(Status::new(
             Code::ResourceExhausted,
-            "the range has more than 256 MiB; read it in parts, with a limit",
+            "the range is larger than 256 MiB; set a limit to read it in pages",
         )),
-        Some(Err(refusal)) => Err(of_reason(refusal.into())),
+        Some(Err(refusal)) => Err(from_reason(refusal.into())),
         // Another cluster owns these keys. Use a transaction, because transactions are forwarded to
         // the owner.
         None => match execute(context, Op::RequestRange(request)).await? {
@@ -82,7 +84,9 @@ pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutRespon
     }
     let (key, value) = (convert::key(&request.key)?, request.value);
     let put = Request::Put { key, value, condition: Condition::default() };
-    let Answer::Put { revision, .. } = context.ask(put).await? else { return Err(internal()) };
+    let Answer::Put { revision, .. } = context.serve_request(put).await? else {
+        return Err(internal());
+    };
     Ok(PutResponse { header: context.header_at(revision), prev_kv: None })
 }
 
@@ -122,7 +126,7 @@ pub async fn compact(
     }
     let oldest_before = oldest;
     while oldest < revision {
-        oldest = match context.ask(Request::Compact { revision }).await {
+        oldest = match context.serve_request(Request::Compact { revision }).await {
             Ok(Answer::Compacted { oldest: now }) if oldest < now => now,
             Ok(_) => return Err(internal()),
             // A long history is compacted in steps. If a step has already succeeded, report a

@@ -18,7 +18,7 @@ use kv_proto::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS};
+use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS_RANGE};
 
 /// How many leases of one stream are renewed at a time. These renewals share one round of
 /// heartbeats to confirm the leader.
@@ -33,10 +33,10 @@ pub async fn grant(
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
     let ttl_ms = (request.ttl.max(1) as u64).saturating_mul(1000);
-    if !TTL_MS.contains(&ttl_ms) {
+    if !TTL_MS_RANGE.contains(&ttl_ms) {
         return Err(Status::TTL_TOO_LARGE);
     }
-    let answer = ask(&context, LeaseAction::Grant { id: request.id as u64, ttl_ms }).await?;
+    let answer = run_action(&context, LeaseAction::Grant { id: request.id as u64, ttl_ms }).await?;
     let Answer::LeaseGranted { id, ttl_ms } = answer else { return Err(internal()) };
     Ok(LeaseGrantResponse { header: context.header(), id: id as i64, ttl: seconds(ttl_ms) })
 }
@@ -45,7 +45,7 @@ pub async fn revoke(
     context: Arc<Context>,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
-    let answer = ask(&context, LeaseAction::Revoke { id: request.id as u64 }).await?;
+    let answer = run_action(&context, LeaseAction::Revoke { id: request.id as u64 }).await?;
     let Answer::LeaseRevoked { revision, .. } = answer else { return Err(internal()) };
     Ok(LeaseRevokeResponse { header: context.header_at(revision) })
 }
@@ -103,7 +103,7 @@ pub async fn list(
     let (mut leases, mut memory) = (Vec::<LeaseStatus>::new(), Vec::new());
     loop {
         let after = leases.last().map_or(0, |last| last.id as u64);
-        let Answer::Leases(ids) = ask(&context, LeaseAction::List { after }).await? else {
+        let Answer::Leases(ids) = run_action(&context, LeaseAction::List { after }).await? else {
             return Err(internal());
         };
         leases.extend(ids.iter().map(|id| LeaseStatus { id: *id as i64 }));
@@ -116,7 +116,7 @@ pub async fn list(
 
 /// Renews or shows a lease, and returns its state. `None` if there is no such lease.
 async fn info(context: &Context, action: LeaseAction) -> Result<Option<LeaseInfo>, Status> {
-    match ask(context, action).await {
+    match run_action(context, action).await {
         Ok(Answer::Lease(info)) => Ok(Some(info)),
         Ok(_) => Err(internal()),
         Err(status) if status == Status::LEASE_NOT_FOUND => Ok(None),
@@ -124,13 +124,13 @@ async fn info(context: &Context, action: LeaseAction) -> Result<Option<LeaseInfo
     }
 }
 
-async fn ask(context: &Context, action: LeaseAction) -> Result<Answer, Status> {
+async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, Status> {
     use LeaseAction::{Renew, Revoke, Show};
 
     if matches!(action, Revoke { id: 0 } | Renew { id: 0 } | Show { id: 0 }) {
         return Err(Status::LEASE_NOT_FOUND);
     }
-    context.ask(Request::Lease { action, key: None, retry_key: None }).await
+    context.serve_request(Request::Lease { action, key: None, retry_key: None }).await
 }
 
 fn seconds(ms: u64) -> i64 {

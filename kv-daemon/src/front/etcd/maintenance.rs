@@ -10,7 +10,7 @@ use raft_core::replica::SnapshotFailure;
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, TIMEOUT};
 use super::convert;
-use super::errors::of_failure;
+use super::errors::from_failure;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -120,7 +120,7 @@ async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
 /// Sends the same file as `GET /backup`.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let backup = call.context.shared.backup(Instant::now() + TIMEOUT).await;
-    let (revision, pieces) = backup.map_err(of_failure)?;
+    let (revision, pieces) = backup.map_err(from_failure)?;
     let (header, mut pieces) = (call.context.header_at(revision), pin!(pieces));
     while let Some(piece) = pieces.next().await {
         for blob in piece.chunks(BLOB_BYTES) {
@@ -139,10 +139,9 @@ pub async fn defragment(
         Ok(_) | Err(SnapshotFailure::NothingNew) => {
             Ok(DefragmentResponse { header: context.header() })
         }
-        Err(SnapshotFailure::InProgress | SnapshotFailure::Restoring) => Err(Status::new(
-            Code::Unavailable,
-            "a snapshot is in progress; wait until it has ended",
-        )),
+        Err(SnapshotFailure::InProgress | SnapshotFailure::Restoring) => {
+            Err(Status::new(Code::Unavailable, "a snapshot is in progress; wait for it to finish"))
+        }
         Err(SnapshotFailure::Failed(why)) => Err(Status::new(Code::Internal, why.to_string())),
         Err(SnapshotFailure::Stopped) => Err(Status::STOPPED),
     }

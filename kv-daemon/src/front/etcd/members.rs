@@ -39,7 +39,8 @@ pub async fn add(
 ) -> Result<MemberAddResponse, Status> {
     let body =
         AddRequest { address: address(&request.peer_ur_ls)?, id: None, voter: !request.is_learner };
-    let added = change(&context, Method::POST, "/cluster/nodes?", Some(json!(body))).await?;
+    let added =
+        send_to_leader(&context, Method::POST, "/cluster/nodes?", Some(json!(body))).await?;
     let (id, members) = (added["node_id"].as_str().and_then(hex_id::parse), members(&context));
     let member = members.iter().find(|it| Some(it.id) == id).ok_or(Status::TIMED_OUT)?;
     Ok(MemberAddResponse { header: context.header(), member: Some(member.clone()), members })
@@ -50,7 +51,7 @@ pub async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let target = format!("/cluster/nodes/{:016x}?existing&", request.id);
-    change(&context, Method::DELETE, &target, None).await?;
+    send_to_leader(&context, Method::DELETE, &target, None).await?;
     Ok(MemberRemoveResponse { header: context.header(), members: members(&context) })
 }
 
@@ -60,7 +61,7 @@ pub async fn update(
 ) -> Result<MemberUpdateResponse, Status> {
     let target = format!("/cluster/nodes/{:016x}?", request.id);
     let body = UpdateRequest { address: Some(address(&request.peer_ur_ls)?), voter: None };
-    change(&context, Method::PATCH, &target, Some(json!(body))).await?;
+    send_to_leader(&context, Method::PATCH, &target, Some(json!(body))).await?;
     Ok(MemberUpdateResponse { header: context.header(), members: members(&context) })
 }
 
@@ -70,7 +71,7 @@ pub async fn promote(
 ) -> Result<MemberPromoteResponse, Status> {
     let target = format!("/cluster/nodes/{:016x}?wait&", request.id);
     let body = UpdateRequest { address: None, voter: Some(true) };
-    change(&context, Method::PATCH, &target, Some(json!(body))).await?;
+    send_to_leader(&context, Method::PATCH, &target, Some(json!(body))).await?;
     Ok(MemberPromoteResponse { header: context.header(), members: members(&context) })
 }
 
@@ -79,7 +80,7 @@ pub async fn move_leader(
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
     let body = TransferRequest { id: Some(format!("{:016x}", request.target_id)) };
-    change(&context, Method::POST, "/cluster/leader?", Some(json!(body))).await?;
+    send_to_leader(&context, Method::POST, "/cluster/leader?", Some(json!(body))).await?;
     Ok(MoveLeaderResponse { header: context.header() })
 }
 
@@ -106,7 +107,7 @@ fn address(urls: &[String]) -> Result<String, Status> {
 
 /// Sends a request to the leader, and returns its answer. `target` must end in `?` or `&`, because
 /// a query parameter is appended.
-async fn change(
+async fn send_to_leader(
     context: &Context,
     method: Method,
     target: &str,
@@ -122,8 +123,15 @@ async fn change(
     let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
     let headers = context.authorization.iter().map(|it| (AUTHORIZATION, it.clone())).collect();
     let is_removal = method == Method::DELETE;
-    let answer =
-        discovery::ask(address, tls, method, &target, body, headers, TIMEOUT + FORWARD_GRACE);
+    let answer = discovery::send_request(
+        address,
+        tls,
+        method,
+        &target,
+        body,
+        headers,
+        TIMEOUT + FORWARD_GRACE,
+    );
     let answer = answer.await.map_err(|error| match error {
         AskError::NothingSent(_) => Status::NO_LEADER,
         AskError::NoAnswer(_) => Status::TIMED_OUT,

@@ -100,12 +100,12 @@ const fn stream(
 }
 
 impl Method {
-    pub fn of_grpc(path: &str) -> Result<&'static Method, Status> {
+    pub fn from_grpc_path(path: &str) -> Result<&'static Method, Status> {
         let name = path.strip_prefix("/etcdserverpb.");
         METHODS.iter().find(|it| Some(it.name) == name).ok_or_else(|| unknown(Code::Unimplemented))
     }
 
-    pub fn of_json(path: &str) -> Result<&'static Method, Status> {
+    pub fn from_json_path(path: &str) -> Result<&'static Method, Status> {
         let versions = ["/v3/", "/v3beta/", "/v3alpha/"];
         let path = versions.iter().find_map(|it| path.strip_prefix(it)).unwrap_or_default();
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
@@ -123,7 +123,7 @@ impl Method {
 }
 
 fn unknown(code: Code) -> Status {
-    Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists those that it does")
+    Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists the supported ones")
 }
 
 /// etcd's login. The client sends its token as the password, and gets the same token back. So the

@@ -58,7 +58,9 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     // A read-only transaction would run on the calling thread, so move it to the background.
     let (this, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
     let executed = context.in_background_if(is_slow, async move {
-        let Answer::Transaction(result) = this.ask(request).await? else { return Err(internal()) };
+        let Answer::Transaction(result) = this.serve_request(request).await? else {
+            return Err(internal());
+        };
         let has_changes = result.operations.iter().any(is_change);
         let mut results = Results {
             rest: result.operations.into_iter(),
@@ -80,7 +82,7 @@ fn count_operations(request: &TxnRequest) -> usize {
 
 fn translate(request: TxnRequest, depth: usize) -> Result<(Command, Branches), Status> {
     if DEPTH_MAX < depth {
-        return Err(Status::invalid(format!("a transaction has at most {DEPTH_MAX} levels")));
+        return Err(Status::invalid(format!("transactions nest at most {DEPTH_MAX} levels deep")));
     }
     let compares = request.compare.into_iter().map(compare).collect::<Result<_, _>>()?;
     let mut command = Command { compares, ..Command::default() };
@@ -215,14 +217,16 @@ impl Results {
 
     fn response(&mut self, layout: Layout) -> Result<Response, Status> {
         Ok(match layout {
-            Layout::Get { key } => {
-                Response::ResponseRange(convert::get_response(self.header(), key, self.record()?))
-            }
+            Layout::Get { key } => Response::ResponseRange(convert::get_response(
+                self.header(),
+                key,
+                self.take_record()?,
+            )),
             Layout::Query => {
-                Response::ResponseRange(convert::range_response(self.header(), self.listed()?))
+                Response::ResponseRange(convert::range_response(self.header(), self.take_listed()?))
             }
             Layout::Put { key, reads_first, sets_expiry } => {
-                let previous = if reads_first { self.record()? } else { None };
+                let previous = if reads_first { self.take_record()? } else { None };
                 self.take()?;
                 if sets_expiry {
                     self.take()?;
@@ -231,7 +235,7 @@ impl Results {
                 Response::ResponsePut(PutResponse { header: self.header(), prev_kv })
             }
             Layout::Delete { reads_first } => {
-                let previous = if reads_first { self.listed()?.items } else { Vec::new() };
+                let previous = if reads_first { self.take_listed()?.items } else { Vec::new() };
                 let OperationResult::Deleted { deleted } = self.take()? else {
                     return Err(internal());
                 };
@@ -259,12 +263,12 @@ impl Results {
         Ok(result)
     }
 
-    fn record(&mut self) -> Result<Option<Record>, Status> {
+    fn take_record(&mut self) -> Result<Option<Record>, Status> {
         let OperationResult::Got(record) = self.take()? else { return Err(internal()) };
         Ok(record)
     }
 
-    fn listed(&mut self) -> Result<Listed, Status> {
+    fn take_listed(&mut self) -> Result<Listed, Status> {
         let OperationResult::Listed(listed) = self.take()? else { return Err(internal()) };
         Ok(*listed)
     }

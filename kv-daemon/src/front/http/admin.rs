@@ -138,7 +138,7 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refus
             StatusCode::CONFLICT,
             "snapshot-in-progress",
             "a snapshot is being written",
-            "Wait until it has ended.",
+            "Wait for it to finish.",
         )
         .retry(std::time::Duration::from_secs(1)),
         SnapshotFailure::Restoring => Failure::without_outcome(Reason::Restoring).into(),

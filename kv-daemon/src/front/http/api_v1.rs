@@ -39,7 +39,7 @@ fn value_of(json: &[u8], key: &[u8]) -> Result<Bytes, Refused> {
     }
     let body: Fields = parse_json(json, r#"{"value":"SGk="}"#)?;
     if body.key.is_some_and(|named| named.as_bytes() != key) {
-        return Err(bad_param("`key` is not the key in the path".to_owned()));
+        return Err(bad_param("`key` does not match the key in the path".to_owned()));
     }
     let value = STANDARD.decode(body.value);
     value.map(Bytes::from).map_err(|_| bad_param("`value` is not base64".to_owned()))

@@ -20,8 +20,8 @@ pub fn etag(revision: u64) -> HeaderValue {
 }
 
 /// The condition of a write, from its headers and its `?cas=`.
-pub fn of_write(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadParam> {
-    let condition = of_headers(headers)?;
+pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadParam> {
+    let condition = from_headers(headers)?;
     match cas {
         None => Ok(condition),
         Some(_) if condition != Condition::default() => {
@@ -37,7 +37,7 @@ pub fn of_write(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadP
     }
 }
 
-pub fn of_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
+pub fn from_headers(headers: &HeaderMap) -> Result<Condition, BadParam> {
     let mut conditions = headers.keys().filter(|name| name.as_str().starts_with("if-")).peekable();
     if conditions.peek().is_none() {
         return Ok(Condition::default());
@@ -106,7 +106,7 @@ mod tests {
     }
 
     fn if_match(value: &'static str) -> Result<Option<RevisionMatch>, BadParam> {
-        of_headers(&headers(&[("if-match", value)])).map(|condition| condition.if_match)
+        from_headers(&headers(&[("if-match", value)])).map(|condition| condition.if_match)
     }
 
     fn revisions(list: &[u64]) -> Result<Option<RevisionMatch>, BadParam> {
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn weak_tags_match_only_in_if_none_match() {
         assert_eq!(if_match("W/\"7\""), revisions(&[]));
-        let condition = of_headers(&headers(&[("if-none-match", "W/\"7\"")])).unwrap();
+        let condition = from_headers(&headers(&[("if-none-match", "W/\"7\"")])).unwrap();
         assert_eq!(condition.if_none_match, Some(RevisionMatch::Revisions(vec![7])));
     }
 
@@ -136,7 +136,7 @@ mod tests {
     fn several_lines_are_one_list() {
         let lines = headers(&[("if-match", "\"1\""), ("if-match", "\"2\"")]);
         assert_eq!(
-            of_headers(&lines).unwrap().if_match,
+            from_headers(&lines).unwrap().if_match,
             Some(RevisionMatch::Revisions(vec![1, 2]))
         );
     }
@@ -144,18 +144,21 @@ mod tests {
     #[test]
     fn cas_is_a_condition_and_zero_means_create() {
         let none = HeaderMap::new();
-        assert_eq!(of_write(&none, None).unwrap(), Condition::default());
-        assert_eq!(of_write(&none, Some(0)).unwrap().if_none_match, Some(RevisionMatch::Any));
-        let seven = of_write(&none, Some(7)).unwrap();
+        assert_eq!(from_write_request(&none, None).unwrap(), Condition::default());
+        assert_eq!(
+            from_write_request(&none, Some(0)).unwrap().if_none_match,
+            Some(RevisionMatch::Any)
+        );
+        let seven = from_write_request(&none, Some(7)).unwrap();
         assert_eq!(seven.if_match, Some(RevisionMatch::Revisions(vec![7])));
         let both = headers(&[("if-match", "*")]);
-        assert!(of_write(&both, Some(7)).unwrap_err().0.contains("not both"));
+        assert!(from_write_request(&both, Some(7)).unwrap_err().0.contains("not both"));
     }
 
     #[test]
     fn unknown_conditions_are_refused_by_name() {
         let since = headers(&[("if-unmodified-since", "Sat, 29 Oct 1994 19:43:31 GMT")]);
-        assert!(of_headers(&since).unwrap_err().0.contains("if-unmodified-since"));
+        assert!(from_headers(&since).unwrap_err().0.contains("if-unmodified-since"));
         assert!(refuse(&headers(&[("if-match", "*")])).unwrap_err().0.contains("if-match"));
         assert!(refuse(&headers(&[("accept", "*/*")])).is_ok());
     }

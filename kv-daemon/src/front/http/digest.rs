@@ -51,7 +51,7 @@ pub async fn begin(mut context: RequestContext<'_>) -> Result<Response, Refused>
 pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let index = context.params.take_number("index")?;
     context.refuse_more_params_or_conditions()?;
-    let index = index.ok_or_else(|| bad_param("give the `index` that POST returned".to_owned()))?;
+    let index = index.ok_or_else(|| bad_param("pass the `index` that POST returned".to_owned()))?;
     let (serving, index) = (context.serving()?, Index(index));
     let store = loop {
         let applied = serving.handle.status().core.applied;

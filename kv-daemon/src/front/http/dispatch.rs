@@ -223,7 +223,9 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
     };
     match parse_duration(&text).map_err(BadParam)? {
         Duration::ZERO => Err(bad_param("`timeout` must be longer than zero".to_owned())),
-        timeout if TIMEOUT_MAX < timeout => Err(bad_param("`timeout` is at most 10m".to_owned())),
+        timeout if TIMEOUT_MAX < timeout => {
+            Err(bad_param("`timeout` must be at most 10m".to_owned()))
+        }
         timeout => Ok(timeout),
     }
 }

@@ -23,7 +23,7 @@ use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::{ItemJson, ValueEncoding, insert_bytes};
 use kv_service::params::BadParam;
 use kv_service::request::{
-    Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS,
+    Answer, Condition, Expiry, Failure, OperationResult, ReadLevel, Request, TTL_MS_RANGE,
     TransactionResult,
 };
 use kv_service::store::command::{Command, Operation};
@@ -46,7 +46,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let wait = context.params.take_text("wait")?;
     let index = context.params.take_number("index")?;
     context.refuse_more_params()?;
-    let Condition { if_match, if_none_match, .. } = condition::of_headers(context.headers)?;
+    let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
     let origin = context.origin()?;
     let key = context.key()?;
     context.check_key_access(&key, Role::Read)?;
@@ -60,7 +60,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let is_old = revision.is_some();
     let request = Request::Get { key: key.clone(), revision, level };
     let answer = match is_old {
-        false => context.node.ask(request, context.deadline, origin).await?,
+        false => context.node.serve_request(request, context.deadline, origin).await?,
         true => ask_in_background(&context, request, origin).await?,
     };
     let Answer::Got { record, revision } = answer else { return Err(internal()) };
@@ -104,16 +104,19 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     Ok(response)
 }
 
-/// Runs `KvNode::ask` on a thread that serves no connections. This is for slow requests: writes of
-/// large values, and reads at an old revision. Such a read has to scan all changes made since that
-/// revision.
+/// Runs `KvNode::serve_request` on a thread that serves no connections. This is for slow requests:
+/// writes of large values, and reads at an old revision. Such a read has to scan all changes made
+/// since that revision.
 pub fn ask_in_background(
     context: &RequestContext<'_>,
     request: Request,
     origin: RequestOrigin,
 ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
     let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
-    context.api.shared.in_background(async move { node.ask(request, deadline, origin).await })
+    context
+        .api
+        .shared
+        .in_background(async move { node.serve_request(request, deadline, origin).await })
 }
 
 /// `PUT /kv/{key}`: the body is the value, whatever its content type. With the `/api/v1` prefix,
@@ -140,7 +143,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         return Box::pin(write_by_transaction(context, request, with_previous, expiry)).await;
     }
     let answer = if body.bytes.len() <= SMALL_VALUE_BYTES_MAX {
-        context.node.ask(request, context.deadline, origin).await?
+        context.node.serve_request(request, context.deadline, origin).await?
     } else {
         ask_in_background(&context, request, origin).await?
     };
@@ -174,7 +177,7 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, Refused
     if with_previous {
         return write_by_transaction(context, request, with_previous, Expiry::Never).await;
     }
-    match context.node.ask(request, context.deadline, context.origin()?).await? {
+    match context.node.serve_request(request, context.deadline, context.origin()?).await? {
         Answer::Deleted { deleted, revision } => {
             let mut response = if let Some(response) = minimal_response(&context) {
                 response
@@ -207,8 +210,8 @@ fn expiry(context: &mut RequestContext<'_>) -> Result<Expiry, Refused> {
 /// Parses a time to live such as `30s`, and returns it in milliseconds.
 pub fn parse_ttl(text: &str) -> Result<u64, Refused> {
     let ttl = parse_duration(text).map_err(BadParam)?;
-    let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ttl_ms| TTL_MS.contains(ttl_ms));
-    ttl_ms.ok_or_else(|| bad_param("a time to live is 1 second to 10 years".to_owned()))
+    let ttl_ms = u64::try_from(ttl.as_millis()).ok().filter(|ttl_ms| TTL_MS_RANGE.contains(ttl_ms));
+    ttl_ms.ok_or_else(|| bad_param("a time to live must be 1 second to 10 years".to_owned()))
 }
 
 /// Runs a put or delete with `?prev`, `?ttl` or `?lease` as a transaction, which reads the key
@@ -232,7 +235,7 @@ async fn write_by_transaction(
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
             ask_in_background(&context, transaction, origin).await?
         }
-        _ => context.node.ask(transaction, context.deadline, origin).await?,
+        _ => context.node.serve_request(transaction, context.deadline, origin).await?,
     };
     let Answer::Transaction(TransactionResult { succeeded, revision, operations }) = answer else {
         return Err(internal());
@@ -291,7 +294,7 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
         (Some("stale" | "none" | "s"), _, false) => true,
         (Some(other), false, false) => {
             return Err(bad_param(format!(
-                "`consistency` is linearizable or stale, not `{other}`"
+                "`consistency` must be linearizable or stale, not `{other}`"
             )));
         }
         _ => return Err(bad_param("the consistency is given twice".to_owned())),
@@ -311,7 +314,10 @@ fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refuse
     }
     let cas = context.params.take_number("cas")?;
     context.refuse_more_params()?;
-    Ok(Condition { retry_key: context.retry_key()?, ..condition::of_write(context.headers, cas)? })
+    Ok(Condition {
+        retry_key: context.retry_key()?,
+        ..condition::from_write_request(context.headers, cas)?
+    })
 }
 
 /// Adds the headers that say how fresh the result of a read is.
@@ -323,7 +329,7 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
     };
     headers.insert(&CONSISTENCY, HeaderValue::from_static(name));
     if let (ReadLevel::Stale { .. }, Some(serving)) = (level, node.serving())
-        && let Some(contact) = serving.contact(&serving.handle.status())
+        && let Some(contact) = serving.refresh_last_contact(&serving.handle.status())
     {
         let ago = serving.handle.now().since(contact);
         let millis = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
@@ -367,7 +373,7 @@ fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool
         true => ("key", key.into()),
         false => match std::str::from_utf8(key) {
             Ok(text) => {
-                let quoted = serde_json::to_vec(text).expect("a string has a JSON form");
+                let quoted = serde_json::to_vec(text).expect("a string can always be serialized");
                 ("key", quoted[1..quoted.len() - 1].to_vec().into())
             }
             Err(_) => ("key_b64", STANDARD.encode(key).into_bytes().into()),

@@ -80,11 +80,12 @@ impl LeaderRequest<'_> {
         if let Some(authorization) = headers.get(AUTHORIZATION) {
             forwarded.insert(AUTHORIZATION, authorization.clone());
         }
-        match discovery::ask(address, tls, method, &target, body, forwarded, timeout).await {
+        match discovery::send_request(address, tls, method, &target, body, forwarded, timeout).await
+        {
             Ok(answer) => Ok(Some(response(answer))),
             Err(AskError::NothingSent(_)) => Ok(None),
             Err(AskError::NoAnswer(why)) => {
-                log::warn!("the leader at {address} has not answered a forwarded request: {why}");
+                log::warn!("the leader at {address} did not answer a forwarded request: {why}");
                 Err(leader_lost(Outcome::Unknown))
             }
         }
@@ -112,7 +113,7 @@ pub fn leader_lost(outcome: Outcome) -> Refused {
         Outcome::NotApplied => ("the leader was lost before the change", "Nothing was changed."),
         Outcome::Unknown => (
             "the leader did not confirm the change",
-            "GET /cluster/nodes shows the members. The request may be repeated.",
+            "GET /cluster/nodes shows the members. It is safe to retry.",
         ),
     };
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "leader-lost", title, detail);

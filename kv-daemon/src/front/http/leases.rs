@@ -82,10 +82,10 @@ async fn ask(mut context: RequestContext<'_>, action: LeaseAction) -> Result<Ans
     let (origin, retry_key) = (context.origin()?, context.retry_key()?);
     let request = Request::Lease { action, key, retry_key };
     context.check_access(&request)?;
-    Ok(context.node.ask(request, context.deadline, origin).await?)
+    Ok(context.node.serve_request(request, context.deadline, origin).await?)
 }
 
 fn parse_id(text: &str) -> Result<u64, Refused> {
     let id = text.parse().ok().filter(|id| *id != 0);
-    id.ok_or_else(|| bad_param(format!("`{text}` is not the id of a lease, which is a number")))
+    id.ok_or_else(|| bad_param(format!("`{text}` is not a lease id; give a positive number")))
 }

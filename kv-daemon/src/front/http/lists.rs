@@ -53,8 +53,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     if as_lines || separator.is_some() {
         if all_clusters || revision.is_some() || query.shape == ListShape::Count {
             return Err(bad_param(
-                "`scatter`, `rev` and `count` are not possible with `separator` or NDJSON"
-                    .to_owned(),
+                "`scatter`, `rev` and `count` cannot be used with `separator` or NDJSON".to_owned(),
             ));
         }
         return match (separator.as_deref(), as_lines) {
@@ -62,7 +61,9 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
             (Some([separator]), false) if separator.is_ascii() => {
                 Box::pin(folder(context, query, *separator, level)).await
             }
-            (Some(_), false) => Err(bad_param("`separator` is one ASCII character".to_owned())),
+            (Some(_), false) => {
+                Err(bad_param("`separator` must be one ASCII character".to_owned()))
+            }
             (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
@@ -71,7 +72,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     } else {
         let request = Request::List { query, revision, level };
         let answer = match revision {
-            None => context.node.ask(request, context.deadline, origin).await?,
+            None => context.node.serve_request(request, context.deadline, origin).await?,
             Some(_) => ask_in_background(&context, request, origin).await?,
         };
         let Answer::Listed(listed) = answer else { return Err(internal()) };
@@ -125,7 +126,7 @@ async fn lines(
 ) -> Result<Response, Refused> {
     // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
     // keeps deleted values in memory until the last line is sent.
-    let permit = Arc::clone(&context.api.long_reads).try_acquire_owned();
+    let permit = Arc::clone(&context.api.ndjson_permits).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
     let (revision, encoding) = (store.revision(), context.encoding);
@@ -180,7 +181,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
     let (deleted, revision) = if all_clusters {
         scatter::delete(node, request, deadline, origin).await?
     } else {
-        let answer = node.ask(request, deadline, origin).await?;
+        let answer = node.serve_request(request, deadline, origin).await?;
         scatter::deleted(&answer).ok_or_else(internal)?
     };
     let mut body = json!({ "deleted": deleted, "revision": revision });
@@ -202,7 +203,7 @@ fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
 pub fn key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, Refused> {
     let mut key = |name: &str| match context.params.take(name) {
         Some(key) if KEY_BYTES_MAX < key.len() => {
-            Err(bad_param(format!("`{name}` is longer than a key may be: {KEY_BYTES_MAX} bytes")))
+            Err(bad_param(format!("`{name}` exceeds the key limit of {KEY_BYTES_MAX} bytes")))
         }
         key => Ok(Bytes::from(key.unwrap_or_default().into_owned())),
     };
@@ -225,13 +226,14 @@ fn list_query(context: &mut RequestContext<'_>, limit: Option<u64>) -> Result<Li
     };
     let limit = limit.unwrap_or(LIST_ITEMS_DEFAULT.into());
     let limit = u32::try_from(limit).ok().filter(|limit| (1..=LIST_ITEMS_MAX).contains(limit));
-    let limit =
-        limit.ok_or_else(|| bad_param(format!("`limit` is between 1 and {LIST_ITEMS_MAX}")))?;
+    let limit = limit
+        .ok_or_else(|| bad_param(format!("`limit` must be between 1 and {LIST_ITEMS_MAX}")))?;
     let reverse = params.take_flag("reverse")?;
     let after = match params.take("cursor") {
         None => None,
         Some(cursor) => {
-            let wrong = || bad_param("`cursor` is not the `next` of an earlier page".to_owned());
+            let wrong =
+                || bad_param("`cursor` must be the `next` field of an earlier page".to_owned());
             Some(decode_cursor(&cursor).ok_or_else(wrong)?)
         }
     };

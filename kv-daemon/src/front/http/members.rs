@@ -67,7 +67,7 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         return Ok(response);
     }
     let address = &request.address;
-    let hello = hello_at(address, node.tls.nodes.as_deref()).await?;
+    let hello = fetch_hello(address, node.tls.nodes.as_deref()).await?;
     let (name, id) = (&hello.identity.name, hello.identity.node_id);
     if let Some(wanted) = request.id.filter(|wanted| *wanted != *name && *wanted != status::hex(id))
     {
@@ -94,7 +94,7 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     }
     node_names::learn([(id, &*member.name)]);
     change(serving, MembershipChange::Add { id, member, goal }, deadline).await?;
-    response_to_change(node, serving, id, wait.then_some(deadline), pretty).await
+    wait_and_respond(node, serving, id, wait.then_some(deadline), pretty).await
 }
 
 /// `PATCH /cluster/nodes/{id}`: changes the address of a member, or makes a read replica a voter.
@@ -140,9 +140,9 @@ async fn update_member(
         return Err(cannot_demote_voter());
     }
     if let Some(address) = request.address {
-        let identity = hello_at(&address, node.tls.nodes.as_deref()).await?.identity;
+        let identity = fetch_hello(&address, node.tls.nodes.as_deref()).await?.identity;
         if identity.node_id != id {
-            let detail = format!("The node at {address} is {identity}, another one.");
+            let detail = format!("The node at {address} is {identity}, not this member.");
             return Err(refused("another-node", detail));
         }
         let member = Member { name: identity.name, address: identity.address };
@@ -151,7 +151,7 @@ async fn update_member(
     if request.voter == Some(true) {
         change(serving, MembershipChange::Promote(id), deadline).await?;
     }
-    response_to_change(node, serving, id, wait.then_some(deadline), pretty).await
+    wait_and_respond(node, serving, id, wait.then_some(deadline), pretty).await
 }
 
 /// `DELETE /cluster/nodes/{id}`: removes a member. Answers 204 once it is removed, or 202 if the
@@ -248,7 +248,7 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refus
             StatusCode::CONFLICT,
             "transfer-in-progress",
             "a leadership transfer is already in progress",
-            "Wait until it has ended.",
+            "Try again when it has finished.",
         )
         .retry(Duration::from_secs(1)),
     })
@@ -260,7 +260,7 @@ fn cannot_demote_voter() -> Refused {
 }
 
 /// Asks the node at `host:port` who it is.
-async fn hello_at(address: &str, tls: Option<&ClientTls>) -> Result<Hello, Refused> {
+async fn fetch_hello(address: &str, tls: Option<&ClientTls>) -> Result<Hello, Refused> {
     if let Err(why) = address.parse::<PeerSpec>() {
         return Err(Problem::invalid(format!("`address`: {why}.")));
     }
@@ -311,8 +311,9 @@ fn no_quorum(voters: usize, needed: usize, reached: usize) -> Refused {
     refused(
         "no-quorum",
         format!(
-            "A majority of the voters before and after the change has to agree. Of {voters}, {reached} answer, \
-             but {needed} are needed. Start more of them, or if they are lost for good, see kv recover."
+            "The change needs a majority of both the old and the new voters. Of {voters}, \
+             {reached} answer, but {needed} are needed. Start more of them, or if they are lost \
+             for good, see kv recover."
         ),
     )
 }
@@ -335,12 +336,12 @@ async fn change(
     Err(match refusal {
         MembershipRefusal::NotLeader { .. } => not_applied(Reason::NoLeader),
         MembershipRefusal::Stopped => not_applied(Reason::ShuttingDown),
-        MembershipRefusal::NotReady => {
-            retry_soon("The leader was elected a moment ago, or is handing over.".to_owned())
-        }
+        MembershipRefusal::NotReady => retry_soon(
+            "The leader was elected a moment ago, or is transferring leadership.".to_owned(),
+        ),
         MembershipRefusal::InProgress { since } => retry_soon(format!(
-            "Another change of the members is in progress since entry {since}; GET /cluster/status \
-             shows it."
+            "Another membership change has been in progress since entry {since}; GET \
+             /cluster/status shows it."
         )),
         MembershipRefusal::NoSuchMember { id } => no_member(&status, &status::hex(id)),
         MembershipRefusal::InUse { by } => {
@@ -351,8 +352,8 @@ async fn change(
         }
         MembershipRefusal::LastVoter => refused(
             "last-voter",
-            "It is the only voter, and has all the data. To move the data to another node, start that \
-             with --join, and remove this one when the other has caught up."
+            "It is the only voter, and has all the data. To move the data to another node, start \
+             that node with --join, wait until it has caught up, and then remove this one."
                 .to_owned(),
         ),
         MembershipRefusal::NoQuorum { voters, needed, reached } => {
@@ -364,7 +365,7 @@ async fn change(
 /// Waits until the member has its requested role (voter or read replica), but not beyond
 /// `wait_until`. Does not wait if the member can get that role only after another node has been
 /// added. Responds with the member: 200 if it has that role, otherwise 202.
-async fn response_to_change(
+async fn wait_and_respond(
     node: &KvNode,
     serving: &Serving,
     id: NodeId,

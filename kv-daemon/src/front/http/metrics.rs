@@ -76,7 +76,7 @@ impl HttpMetrics {
             }
         }
         let name = "kv_http_request_duration_seconds";
-        text.family(name, "histogram", "From the end of the headers to the start of the answer.");
+        text.family(name, "histogram", "Time from the request headers to the response.");
         for (route, method, pair) in pairs() {
             let (counts, micros) = self.durations[pair].read();
             if counts.iter().any(|count| 0 < *count) {

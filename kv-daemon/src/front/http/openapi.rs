@@ -12,10 +12,10 @@ use super::routes::{ROUTES, Route};
 type Params = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
 const KEY_OF_LEASE: (&str, &str) =
-    ("key", "if several clusters share a shard map: a key of the cluster that has the lease");
+    ("key", "with sharding: any key owned by the cluster that holds the lease");
 
 const REDIRECT: (&str, &str) =
-    ("redirect", "a follower answers with 307 and the URL at the leader");
+    ("redirect", "on a follower, redirect to the leader (307) instead of forwarding");
 
 /// The query parameters of the requests for keys, besides the common `timeout` and `pretty`.
 const PARAMS: [Params; 12] = [
@@ -24,10 +24,10 @@ const PARAMS: [Params; 12] = [
         "get",
         &[
             ("consistency", "linearizable (the default) or stale"),
-            ("max_stale", "with stale: the longest time since the node heard from the leader"),
+            ("max_stale", "fail a stale read if the last leader contact is older than this"),
             ("rev", "read the value as it was at this revision"),
-            ("wait", "with index: wait for a change for this time"),
-            ("index", "with wait: the revision after which a change counts"),
+            ("wait", "how long to wait for a change; requires `index`"),
+            ("index", "wait for a change newer than this revision; requires `wait`"),
         ],
     ),
     (
@@ -36,7 +36,7 @@ const PARAMS: [Params; 12] = [
         &[
             ("cas", "write only if the key is at this revision; 0: only if it does not exist"),
             ("prev", "return the record that was replaced"),
-            ("ttl", "delete the key if it is not written again in this time"),
+            ("ttl", "delete the key if it is not written again within this time"),
             ("lease", "delete the key when this lease ends"),
             REDIRECT,
         ],
@@ -57,16 +57,16 @@ const PARAMS: [Params; 12] = [
             ("prefix", "only keys with this prefix"),
             ("start", "only keys at or after this one"),
             ("end", "only keys before this one"),
-            ("separator", "keys with this character after the prefix are one item"),
-            ("reverse", "in descending order"),
-            ("limit", "the number of items in a page"),
-            ("cursor", "the next of the previous page"),
-            ("keys", "without values"),
-            ("count", "only the number of keys"),
-            ("rev", "the keys as they were at this revision"),
-            ("scatter", "the keys of all clusters"),
+            ("separator", "group keys into folders at this character, after the prefix"),
+            ("reverse", "list the keys in descending order"),
+            ("limit", "the maximum number of items per page"),
+            ("cursor", "the value of the field `next` in the previous page"),
+            ("keys", "return only the keys, without values"),
+            ("count", "return only the number of keys"),
+            ("rev", "list the keys as they were at this revision"),
+            ("scatter", "list the keys of all clusters"),
             ("consistency", "linearizable (the default) or stale"),
-            ("max_stale", "with stale: the longest time since the node heard from the leader"),
+            ("max_stale", "fail a stale read if the last leader contact is older than this"),
         ],
     ),
     (
@@ -76,8 +76,8 @@ const PARAMS: [Params; 12] = [
             ("prefix", "only keys with this prefix"),
             ("start", "only keys at or after this one"),
             ("end", "only keys before this one"),
-            ("all", "all keys"),
-            ("scatter", "of all clusters"),
+            ("all", "delete all keys"),
+            ("scatter", "delete in all clusters"),
         ],
     ),
     (
@@ -86,8 +86,8 @@ const PARAMS: [Params; 12] = [
         &[
             ("key", "only this key"),
             ("prefix", "only keys with this prefix"),
-            ("from", "begin with the changes of this revision"),
-            ("prev", "include the record before each change"),
+            ("from", "start at this revision, inclusive"),
+            ("prev", "include the previous record with each change"),
         ],
     ),
     ("/leases", "get", &[("after", "continue after this id"), KEY_OF_LEASE]),
@@ -95,7 +95,11 @@ const PARAMS: [Params; 12] = [
     ("/leases/{id}", "get", &[KEY_OF_LEASE]),
     ("/leases/{id}", "delete", &[KEY_OF_LEASE]),
     ("/leases/{id}", "post", &[KEY_OF_LEASE]),
-    ("/carp/members/{id}", "delete", &[("accept_data_loss", "forget a cluster that is lost")]),
+    (
+        "/carp/members/{id}",
+        "delete",
+        &[("accept_data_loss", "remove a lost cluster and give up its keys")],
+    ),
 ];
 
 pub async fn openapi(mut context: RequestContext<'_>) -> Result<Response, Refused> {
@@ -145,26 +149,23 @@ fn path_item(route: &Route) -> Value {
             own.flat_map(|(_, _, all)| all.iter())
                 .map(|(name, about)| parameter(name, "query", about)),
         );
-        parameters.push(parameter(
-            "timeout",
-            "query",
-            "the longest time until the response, such as 5s",
-        ));
+        parameters.push(parameter("timeout", "query", "how long the request may take, such as 5s"));
         parameters.push(parameter("pretty", "query", "indent JSON"));
         if route.accesses_keys && method != "get" {
-            let about = "a write that is repeated with the same one is carried out only once";
+            let about =
+                "a unique id for this write; retries with the same id are applied only once";
             parameters.push(parameter("Idempotency-Key", "header", about));
         }
         if path == "/kv/{key}" {
             parameters.push(parameter(
                 "If-Match",
                 "header",
-                "the key is at this revision, or exists: *",
+                "only if the key is at this revision; `*`: only if it exists",
             ));
             parameters.push(parameter(
                 "If-None-Match",
                 "header",
-                "the key is not at this revision, or does not exist: *",
+                "only if the key is not at this revision; `*`: only if it does not exist",
             ));
         }
         let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
@@ -184,9 +185,9 @@ fn path_item(route: &Route) -> Value {
     item.into()
 }
 
-fn parameter(name: &str, place: &str, about: &str) -> Value {
+fn parameter(name: &str, location: &str, about: &str) -> Value {
     json!({
-        "name": name, "in": place, "required": place == "path", "description": about,
+        "name": name, "in": location, "required": location == "path", "description": about,
         "schema": { "type": "string" },
     })
 }

@@ -15,7 +15,7 @@ use crate::connection::body::BodyFault;
 use crate::front::access::Denied;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
-use kv_service::params::{BadParam, KeyFault};
+use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 
 pub static JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -126,8 +126,9 @@ impl Problem {
             "no-digest",
             "there is no digest for this index",
             format!(
-                "This node has applied entry {index}, but has no view of its store from then: it got a \
-                 snapshot, or the digest was taken already. Begin again with POST /cluster/digest."
+                "This node has applied entry {index}, but has no checkpoint for it: it installed \
+                 a snapshot, or the digest was already fetched. Start over with POST \
+                 /cluster/digest."
             ),
         )
     }
@@ -161,7 +162,7 @@ impl Problem {
             StatusCode::TOO_MANY_REQUESTS,
             "busy",
             "too many large responses at the same time",
-            "Try again in a moment, or ask for less with ?limit=, or for the raw value.",
+            "Try again in a moment, lower ?limit=, or request the raw value.",
         )
         .retry(Duration::from_secs(1))
     }
@@ -266,7 +267,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             StatusCode::GATEWAY_TIMEOUT,
             "deadline",
             "the request timed out",
-            "Allow more time with ?timeout=, or see in GET /health what is slow.",
+            "Allow more time with ?timeout=, or check GET /health for the cause.",
         ),
         Reason::NoSpace => Problem::new(
             StatusCode::INSUFFICIENT_STORAGE,
@@ -285,7 +286,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::TooLarge { bytes_max } => too_large(bytes_max),
         Reason::TooStale { last_contact } => {
             let detail = match last_contact {
-                Some(ago) => format!("The leader last sent something {} ms ago.", ago.as_millis()),
+                Some(ago) => format!("The last contact with the leader was {} ms ago.", ago.as_millis()),
                 None => "This node has not heard from a leader yet.".to_owned(),
             };
             unavailable("too-stale", "this node's state is older than max_stale allows", detail)
@@ -308,21 +309,21 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "no-lease",
             "there is no such lease",
             format!(
-                "Lease {id} has ended or was never granted. If several clusters share the shard map, a \
-                 lease belongs to one of them: send each request about it with `key`, one of its keys."
+                "Lease {id} has ended or was never granted. If several clusters share the shard \
+                 map, a lease belongs to one of them: set `key` to any key owned by that cluster."
             ),
         ),
         Reason::LeaseExists { id } => Problem::new(
             StatusCode::CONFLICT,
             "lease-exists",
-            "there is a lease with this id already",
-            format!("Choose another id than {id}, or none."),
+            "a lease with this id already exists",
+            format!("Choose an id other than {id}, or omit the id."),
         ),
         Reason::RetryKeyReused => Problem::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "retry-key",
             "another write had the same Idempotency-Key",
-            "Choose a new key for each write, and repeat it only with the same content.",
+            "Use a new key for each write; reuse a key only to retry the same write.",
         ),
         Reason::TooManyAnswers => Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -333,7 +334,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         .retry(10 * SECOND),
         Reason::TooManyHops => unavailable(
             "too-many-hops",
-            "the request was forwarded too often",
+            "the request was forwarded too many times",
             "The nodes do not agree on the leader yet; try again in a moment.",
         ),
         Reason::ShuttingDown => {
@@ -342,7 +343,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Forming => unavailable(
             "forming",
             "this node belongs to no cluster yet",
-            "GET /health lists the nodes that it waits for.",
+            "GET /health lists the nodes that it is waiting for.",
         )
         .retry(SECOND),
         Reason::Restoring => unavailable(
@@ -383,7 +384,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Moving => unavailable(
             "moving",
             "the key is moving to another cluster",
-            "The last step of the move takes longer than usual; see GET /carp/moves.",
+            "The last step of the move is taking longer than usual; see GET /carp/moves.",
         ),
         Reason::Unreachable { cluster } => {
             let detail = format!("No node of {cluster} answers; see its GET /health.");
@@ -393,7 +394,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::MapBehind { epoch } => unavailable(
             "map-behind",
             "another cluster has a newer shard map",
-            format!("Epoch {epoch} is not in force here; see POST /carp/check."),
+            format!("Epoch {epoch} has not reached this cluster yet; see POST /carp/check."),
         ),
         Reason::MapMissing { cluster } => unavailable(
             "map-missing",
@@ -406,17 +407,17 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
-        Reason::NoKey => Problem::invalid("The transaction rewrites a key that does not exist."),
+        Reason::NoKey => Problem::invalid("The transaction updates a key that does not exist."),
         Reason::DuplicateKey { key } => Problem::invalid(format!(
-            "A transaction puts each key at most once, but `{}` twice.",
+            "A transaction may put each key at most once, but `{}` is put twice.",
             key.escape_ascii()
         )),
         Reason::TooManyKeys => Problem::new(
             StatusCode::BAD_REQUEST,
             "too-many-keys",
-            "too many keys for one step",
-            "The ranges of a transaction have at most 100,000 keys, and so has a lease. Delete a larger \
-             range in parts, with `start` and `end`, or with `kv delete --prefix`.",
+            "too many keys for one operation",
+            "The ranges of a transaction, or a lease, may cover at most 100,000 keys. Delete a \
+             larger range in parts, with `start` and `end`, or with `kv delete --prefix`.",
         ),
     }
 }
@@ -483,20 +484,20 @@ impl From<BadParam> for Box<Problem> {
     }
 }
 
-impl From<KeyFault> for Box<Problem> {
-    fn from(fault: KeyFault) -> Box<Problem> {
+impl From<KeyError> for Box<Problem> {
+    fn from(fault: KeyError) -> Box<Problem> {
         match fault {
-            KeyFault::Empty => {
-                Problem::invalid("The key is empty; /kv/KEY names one, /kv lists them.")
+            KeyError::Empty => {
+                Problem::invalid("The key is empty; use /kv/KEY for one key, or /kv to list keys.")
             }
-            KeyFault::BadEscape => Problem::invalid(
+            KeyError::BadEscape => Problem::invalid(
                 "The key has a % without two hex digits after it; write %25 for %.",
             ),
-            KeyFault::TooLong => Problem::new(
+            KeyError::TooLong => Problem::new(
                 StatusCode::URI_TOO_LONG,
                 "key-too-long",
                 "the key is too long",
-                format!("A key has 1 to {KEY_BYTES_MAX} bytes."),
+                format!("A key must be 1 to {KEY_BYTES_MAX} bytes long."),
             ),
         }
     }

@@ -39,7 +39,7 @@ pub struct HttpApi {
     pub shared: Arc<Shared>,
     /// Limits the key listings streamed as NDJSON. Each holds a read-only copy of the store, which
     /// keeps deleted values in memory until everything is sent.
-    pub long_reads: Arc<Semaphore>,
+    pub ndjson_permits: Arc<Semaphore>,
     pub(super) event_streams: EventStreams,
     /// Whether the web page is served.
     pub has_ui: bool,
@@ -78,9 +78,9 @@ impl HttpApi {
         // and underscores.
         let served_by =
             HeaderValue::from_str(&shared.node.me.name).unwrap_or(HeaderValue::from_static("?"));
-        let long_reads = Arc::new(Semaphore::new(NDJSON_STREAMS_MAX));
+        let ndjson_permits = Arc::new(Semaphore::new(NDJSON_STREAMS_MAX));
         let (event_streams, metrics) = Default::default();
-        HttpApi { shared, long_reads, event_streams, has_ui, metrics, served_by }
+        HttpApi { shared, ndjson_permits, event_streams, has_ui, metrics, served_by }
     }
 }
 
@@ -169,7 +169,7 @@ impl<'a> RequestContext<'a> {
         let key = self.headers.get(&IDEMPOTENCY_KEY);
         match key.map(HeaderValue::as_bytes) {
             Some(key) if !(1..=RETRY_KEY_BYTES_MAX).contains(&key.len()) => {
-                Err(bad_param("`Idempotency-Key` is 1 to 128 bytes long".to_owned()))
+                Err(bad_param("`Idempotency-Key` must be 1 to 128 bytes long".to_owned()))
             }
             key => Ok(key.map(|key| match &self.access {
                 Some(access) => access.retry_key(key),

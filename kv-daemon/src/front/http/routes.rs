@@ -95,7 +95,7 @@ pub static ROUTES: &[Route] = &[
     .accesses_keys(),
     Route::new(
         "/txn",
-        "reads and writes several keys in one step",
+        "reads and writes several keys atomically",
         &[("POST", |it| Box::pin(transaction::execute(it)))],
     )
     .accesses_keys(),
@@ -124,7 +124,7 @@ pub static ROUTES: &[Route] = &[
     Route::new("/", "this page", &[("GET", |it| Box::pin(page(it)))]),
     Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::page(it)))])
         .users(Users::Everybody),
-    Route::new("/ui/{file}", "its scripts and styles", &[("GET", |it| Box::pin(ui::file(it)))])
+    Route::new("/ui/{file}", "the web page's files", &[("GET", |it| Box::pin(ui::file(it)))])
         .users(Users::Everybody),
     Route::new(
         "/events",
@@ -132,7 +132,7 @@ pub static ROUTES: &[Route] = &[
         &[("GET", |it| Box::pin(events::events(it)))],
     ),
     Route::new("/health", "the health of this node", &[("GET", |it| Box::pin(admin::health(it)))]),
-    Route::new("/livez", "whether the process runs", &[("GET", |it| Box::pin(admin::livez(it)))])
+    Route::new("/livez", "whether the process is up", &[("GET", |it| Box::pin(admin::livez(it)))])
         .alias("/health/live")
         .users(Users::Everybody),
     Route::new(
@@ -175,7 +175,7 @@ pub static ROUTES: &[Route] = &[
     ),
     Route::new(
         "/cluster/digest",
-        "to compare the data of all nodes",
+        "a hash of the data, to compare nodes",
         &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
     )
     // Even GET needs the admin role, because the node discards a digest once it is fetched.
@@ -202,7 +202,7 @@ pub static ROUTES: &[Route] = &[
     ),
     Route::new(
         "/carp.txt",
-        "the same as a table of the CARP draft",
+        "the shard map in the CARP draft's table format",
         &[("GET", |it| Box::pin(show::text(it)))],
     ),
     Route::new("/carp/route", "the owner of ?key=", &[("GET", |it| Box::pin(show::route(it)))]),
@@ -226,39 +226,43 @@ pub static ROUTES: &[Route] = &[
             ("DELETE", |it| Box::pin(moves::remove(it))),
         ],
     ),
-    Route::new("/carp/moves", "the slots that move", &[("GET", |it| Box::pin(moves::show(it)))]),
+    Route::new(
+        "/carp/moves",
+        "the progress of slot moves",
+        &[("GET", |it| Box::pin(moves::show(it)))],
+    ),
     Route::new(
         "/carp/moves/pause",
-        "suspends the moves",
+        "pauses slot moves",
         &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(true))))],
     ),
     Route::new(
         "/carp/moves/resume",
-        "continues the moves",
+        "resumes slot moves",
         &[("POST", |it| Box::pin(moves::control(it, MapChange::Pause(false))))],
     ),
     Route::new(
         "/carp/moves/cancel",
-        "leaves all slots where they are now",
+        "cancels the remaining slot moves",
         &[("POST", |it| Box::pin(moves::control(it, MapChange::Cancel)))],
     ),
-    Route::new("/carp/limit", "the speed of moves", &[("PUT", |it| Box::pin(moves::limit(it)))]),
+    Route::new("/carp/limit", "limits the move rate", &[("PUT", |it| Box::pin(moves::limit(it)))]),
     Route::new(
         "/carp/check",
         "whether all clusters have the same map",
         &[("POST", |it| Box::pin(change::check(it)))],
     ),
-    Route::new("/carp/ask", "for other clusters", &[("POST", |it| Box::pin(ask::ask(it)))])
+    Route::new("/carp/ask", "between clusters only", &[("POST", |it| Box::pin(ask::ask(it)))])
         .accesses_keys()
         .users(Users::Nodes),
     Route::new(
         "/openapi.json",
-        "this API for programs",
+        "this API in OpenAPI format",
         &[("GET", |it| Box::pin(openapi::openapi(it)))],
     ),
     Route::new("/config", "the settings", &[("GET", |it| Box::pin(admin::config(it)))])
         .users(Users::Admins),
-    Route::new("/metrics", "for Prometheus", &[("GET", |it| Box::pin(admin::metrics(it)))]),
+    Route::new("/metrics", "Prometheus metrics", &[("GET", |it| Box::pin(admin::metrics(it)))]),
     Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))])
         .users(Users::Everybody),
 ];

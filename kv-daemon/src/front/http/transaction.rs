@@ -51,7 +51,7 @@ async fn answer(
     if let Some(access) = access {
         access.check(&request)?;
     }
-    let answer = node.ask(request, deadline, origin).await?;
+    let answer = node.serve_request(request, deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal()) };
     let mut response = reply::json(StatusCode::OK, &ResultJson(&result, encoding), pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(result.revision));

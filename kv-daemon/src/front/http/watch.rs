@@ -82,7 +82,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
             return Err(Failure::without_outcome(Reason::Compacted { oldest }).into());
         }
         Err(Interruption::Moved) if watch.next() == next => {
-            return Err(moved(serving, watch.range()));
+            return Err(moved_problem(serving, watch.range()));
         }
         // The stream tells the client the position at which to continue in the other cluster.
         Err(Interruption::Moved) => VecDeque::new(),
@@ -119,12 +119,12 @@ pub async fn wait_for_change(
 ) -> Result<(), Refused> {
     let wait = parse_duration(wait).map_err(BadParam)?;
     if WAIT_MAX < wait {
-        return Err(bad_param("`wait` is at most 10m".to_owned()));
+        return Err(bad_param("`wait` must be at most 10m".to_owned()));
     }
     let (range, begin) = (KeyRange::of_key(key), Instant::now());
     let serving = context.serving()?;
     if serving.store.get(key).is_err() {
-        return Err(moved(serving, &range));
+        return Err(moved_problem(serving, &range));
     }
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     let (record, now) = serving.store.get(key).unwrap_or_default();
@@ -158,7 +158,7 @@ fn redirect(serving: &Serving, range: &KeyRange) -> Option<Moved> {
 
 /// The error for a watch whose keys this cluster does not serve. Watches are long-lived, so they
 /// are not forwarded to the other cluster.
-fn moved(serving: &Serving, range: &KeyRange) -> Box<Problem> {
+fn moved_problem(serving: &Serving, range: &KeyRange) -> Box<Problem> {
     let reason = redirect(serving, range).map_or(Reason::Moving, |it| Reason::Moved(Box::new(it)));
     Failure::without_outcome(reason).into()
 }

@@ -28,7 +28,7 @@ export async function* events(path, signal) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ""; ;) {
     const { done, value } = await reader.read().catch(() => ({ done: true }));
-    if (signal.aborted) throw new Error("The node has sent nothing for some seconds.");
+    if (signal.aborted) throw new Error("The node has sent nothing for several seconds.");
     if (done) return;
     const blocks = (rest + value).split("\n\n");
     rest = blocks.pop();

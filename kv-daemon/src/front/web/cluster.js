@@ -44,7 +44,7 @@ function drawMember(member) {
     el("dl", Object.entries(facts).map(([name, fact]) => [el("dt", name), el("dd", fact)])),
     el("p.bad", member.problem ?? member.waiting),
     el("div.bar", action("Remove", remove),
-      voter && member.role !== "leader" && action("Make leader", handOver),
+      voter && member.role !== "leader" && action("Make leader", transferLeadership),
       !voter && !becomes && action("Promote", promote)));
 }
 
@@ -55,11 +55,11 @@ function drawMember(member) {
 function describeQuorumAfter(change, answering) {
   const { voters, up } = majority();
   if (voters.length === 1 && change === 1) {
-    return "With two voters, neither could fail, so it gets its vote only together with a third.";
+    return "Two voters tolerate no failure, so it becomes a voter only once a third node joins.";
   }
   const quorum = Math.floor((voters.length + change) / 2) + 1;
   const spare = up.length + answering - quorum;
-  if (spare < 0) return "Too few voters would answer then, so expect a refusal.";
+  if (spare < 0) return "Too few voters would be reachable, so this will probably be refused.";
   return `A write then needs ${quorum} of ${count(voters.length + change, "voter")}, and `
     + `${spare || "none"} of those that answer may fail.`;
 }
@@ -90,7 +90,7 @@ function promote({ id, node_id, reachable }) {
   confirm(`Promote ${id}`, text, () => send("POST", `cluster/nodes/${node_id}/promote`));
 }
 
-function handOver({ id, node_id }) {
+function transferLeadership({ id, node_id }) {
   const text = `The leader brings ${id} up to date and lets it win an election. Writes pause `
     + "for a moment, and none is lost.";
   confirm(`Hand over to ${id}`, text, () => send("POST", "cluster/leader", { id: node_id }));

@@ -9,8 +9,8 @@ export const show = (parent, ...parts) => patchChildren(parent, el("div", parts)
 function patchChildren(parent, wanted) {
   const children = [...wanted.childNodes];
   while (children.length < parent.childNodes.length) parent.lastChild.remove();
-  children.forEach((child, place) => {
-    const old = parent.childNodes[place];
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
     if (!old) parent.append(child);
     else if (old.nodeName !== child.nodeName) old.replaceWith(child);
     else if (old instanceof Element) patch(old, child);

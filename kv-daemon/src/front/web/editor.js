@@ -49,7 +49,7 @@ const isEdited = () => current?.text != null && text.value !== current.text;
 
 export function open(key) {
   if (!isEdited()) return void load(key);
-  confirm("Discard changes", `Your changes of ${keyText(current.key)} are not saved.`,
+  confirm("Discard changes", `Your changes to ${keyText(current.key)} are not saved.`,
     () => load(key));
 }
 
@@ -119,7 +119,7 @@ let uploadFor = null;
 
 function uploadFile() {
   const [file] = upload.files;
-  const what = `gets the ${size(file.size)} of ${file.name} as its value`;
+  const what = `will be set to the contents of ${file.name} (${size(file.size)})`;
   confirmWrite("Upload", what, "PUT", file, uploadFor ?? current);
   uploadFor = null;
   upload.value = "";
@@ -184,7 +184,8 @@ function draw() {
       action("Upload", 0 <= revision, () => { uploadFor = current; upload.click(); }),
       action("Download", revision, () => act(download)),
       action("History", 1 < oldest(current).version, () => act(readHistory)),
-      action("Delete", revision, () => confirmWrite("Delete the key", "is deleted", "DELETE"))),
+      action("Delete", revision,
+        () => confirmWrite("Delete the key", "will be deleted", "DELETE"))),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1]),
       newer != null && el("div.bar.warn",
         `Somebody else has ${newer ? `written revision ${newer}` : "deleted the key"} meanwhile.`,

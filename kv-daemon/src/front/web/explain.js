@@ -51,10 +51,10 @@ export function whyWritesWait() {
         `same: ${gone} might still be running. If both sides confirmed writes, their data would `,
         "contradict each other. Only one side can have a majority, so only one may write."),
       part("Is anything lost?", `No: each confirmed write is on at least ${quorum} disks, and is `,
-        "safe while one of them exists. A waiting write has no such promise. After some seconds ",
+        "safe while one of them exists. A waiting write has no such promise. After a few seconds ",
         "its client gets an error, which says whether the write may still take effect later."),
       part("What ends the wait?", `Start ${quorum - up.length} of the missing nodes again, or `,
-        "repair the network. The nodes then go on by themselves. Until then no node can be ",
+        "repair the network. The nodes then resume by themselves. Until then no node can be ",
         "added, removed or made the leader, and only reads that accept old data work. If the ",
         "missing disks are gone for good, the command ", el("code", "kv recover"),
         " saves what is left.")));
@@ -65,7 +65,7 @@ export function raftInSteps() {
   const { id, leader, term, applied_index, last_log_index } = live.status;
   const { voters, quorum } = majority();
   const candidates = voters.filter(voter => voter.role === "candidate");
-  const open = last_log_index - committed();
+  const uncommitted = last_log_index - committed();
   const step = (title, ...text) => el("li", el("b", title), " ", text);
   return el("ol",
     step("Every node keeps the same log:", "a numbered list of all writes. Each box above is one ",
@@ -73,12 +73,13 @@ export function raftInSteps() {
     step("One node leads.", "It puts each write into its log and sends it to the others. ",
       leader ? `${leader} was elected for term ${term}. ` : "Now there is no leader. ",
       0 < candidates.length && `${names(candidates)} is a candidate: it asks for votes. `,
-      `A leader needs ${quorum} of ${count(voters.length, "vote")}, and gives up when it no `,
-      "longer reaches that many nodes. A term is the time of one leader."),
+      `A leader needs ${quorum} of ${count(voters.length, "vote")}, and steps down when it no `,
+      "longer reaches that many nodes. A term is a numbered period with at most one leader."),
     step("Synced", "means that a node has the entry on its own disk. That is only one copy."),
     step("Committed", `means that ${quorum} of ${count(voters.length, "node")} have synced it. `,
       `Every later leader will have it. Entries up to ${committed()} are committed`,
-      0 < open ? `, and ${count(open, "entry is", "entries are")} still waiting.` : "."),
+      0 < uncommitted
+        ? `, and ${count(uncommitted, "entry is", "entries are")} still waiting.` : "."),
     step("Applied", "means that the node has changed its keys. Only then is the write ",
       `confirmed to the client. ${id} has applied entries up to ${applied_index}.`));
 }

@@ -114,17 +114,17 @@ function visibleRange() {
 function draw() {
   const [first, end] = visibleRange();
   const visible = rows.slice(first, end);
-  show(content, visible.map((row, place) => drawRow(row, first + place)));
+  show(content, visible.map((row, position) => drawRow(row, first + position)));
   const { id, carp_epoch } = live.status;
   note.textContent = problem?.message ?? (root.isComplete && !rows.length ? "No keys here."
-    : `The keys as ${id} has them${carp_epoch ? ", without those of other clusters" : ""}.`);
+    : `The keys stored on ${id}${carp_epoch ? ", excluding other clusters" : ""}.`);
   for (const { folder, item } of visible) {
     if (!item && !folder.isReading) read(folder, folder.items.at(-1)?.key ?? "", PAGE_ITEMS);
   }
 }
 
-function drawRow({ folder, item, depth }, place) {
-  const style = `top: ${place * ROW_HEIGHT}px; padding-left: ${depth * 1.2 + 0.5}rem`;
+function drawRow({ folder, item, depth }, position) {
+  const style = `top: ${position * ROW_HEIGHT}px; padding-left: ${depth * 1.2 + 0.5}rem`;
   if (!item) return el("div.row.dim", { style }, "Loading\u2026");
   const isFolder = !item.revision;
   const name = keyText(item.key.slice(depth ? folder.prefix.length : 0) || item.key);
@@ -145,17 +145,17 @@ function activate(item) {
 }
 
 function move(event) {
-  const place = rows.findIndex(row => row.item === selected);
+  const position = rows.findIndex(row => row.item === selected);
   const steps = { ArrowDown: 1, ArrowUp: -1, PageDown: 15, PageUp: -15, Home: -1e9, End: 1e9 };
   const toggle = selected?.folder ? "ArrowLeft" : selected?.revision ? null : "ArrowRight";
   if (event.key in steps) {
-    const next = Math.max(0, Math.min(rows.length - 1, place + steps[event.key]));
+    const next = Math.max(0, Math.min(rows.length - 1, position + steps[event.key]));
     selected = rows[next]?.item ?? rows[next - 1]?.item ?? null;
     const top = next * ROW_HEIGHT;
     tree.scrollTop = Math.min(top, Math.max(tree.scrollTop, top + ROW_HEIGHT - tree.clientHeight));
     tree.setAttribute("aria-activedescendant", "selected-key");
     draw();
-  } else if (0 <= place && ["Enter", toggle].includes(event.key)) activate(selected);
+  } else if (0 <= position && ["Enter", toggle].includes(event.key)) activate(selected);
   else return;
   event.preventDefault();
 }

@@ -103,12 +103,12 @@ function drawAttempt() {
 
 /** A bar for each period with or without a leader. Longer ones are wider, but not to scale. */
 function drawElections() {
-  const periods = live.roles.filter(({ leader, term }, place) => {
-    const before = live.roles[place - 1];
+  const periods = live.roles.filter(({ leader, term }, position) => {
+    const before = live.roles[position - 1];
     return !before || before.leader !== leader || (leader && before.term !== term);
   }).slice(-8);
-  return periods.map(({ leader, term, at }, place) => {
-    const lasted = Math.max(0, (periods[place + 1]?.at ?? Date.now()) - at);
+  return periods.map(({ leader, term, at }, position) => {
+    const lasted = Math.max(0, (periods[position + 1]?.at ?? Date.now()) - at);
     return el(leader ? "div.good" : "div.warn", { style: `flex-grow: ${Math.sqrt(lasted)}` },
       el("b", leader ? `term ${term}: ${leader}` : "no leader"),
       el("span", `${clock(at)}, ${duration(lasted)}`));

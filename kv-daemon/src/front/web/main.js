@@ -37,7 +37,7 @@ function update() {
 
 function askForToken(why = "") {
   if (document.querySelector("dialog [name=token]")) return;
-  const text = `${why} Enter one that "kv token new" has made, or nothing to forget the token. `
+  const text = `${why} Enter a token from "kv token new", or leave this empty to sign out. `
     + "It is kept until this tab is closed.";
   // Reloading discards everything that was read with the previous token.
   confirm("Use token", text, ({ token }) => {

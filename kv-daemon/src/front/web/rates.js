@@ -79,12 +79,12 @@ function percentiles(buckets) {
 export function update() {
   const charts = [
     ["requests", "Requests per second", number], ["latency", "Latency of HTTP requests", duration],
-    ["syncs", "Disk syncs per second", number], ["syncTime", "Time of a sync", duration],
+    ["syncs", "Disk syncs per second", number], ["syncTime", "Sync duration", duration],
     ["snapshots", "Snapshots since the start", number], ["memory", "Memory", size],
   ];
   show(element, el("div.columns", { style: "--width: 20rem" }, points.length
     ? charts.map(drawChart) : el("p", "Measuring\u2026")),
-  el("p.dim", `Of ${live.status.id} only, since this page was opened, for at most ten minutes.`));
+  el("p.dim", `Data from ${live.status.id} only, since this page was opened (up to ten minutes).`));
 }
 
 function drawChart([name, title, format]) {

@@ -47,8 +47,8 @@ export async function update() {
 
 function draw() {
   slots.hidden = finder.hidden = !map;
-  const row = ({ id, weight, state, slots, urls }, place) => [
-    [el("span", { style: `color: ${colorOf(place)}` }, "\u25a0 "), el("b", id)],
+  const row = ({ id, weight, state, slots, urls }, position) => [
+    [el("span", { style: `color: ${colorOf(position)}` }, "\u25a0 "), el("b", id)],
     weight, state, number(slots), el("code", urls?.[0])];
   show(clusters, card("Clusters", map
     ? table(["cluster", "weight", "state", "slots", "first node"], map.members.map(row))
@@ -94,11 +94,11 @@ function drawSlots() {
   if (grouped.checked) order.sort(byCluster);
   const columns = 2 ** Math.ceil(map.slot_bits / 2);
   const side = MAP_PIXELS / columns;
-  const corner = place => [place % columns, Math.floor(place / columns)];
+  const corner = position => [position % columns, Math.floor(position / columns)];
   const pen = canvas.getContext("2d");
   pen.clearRect(0, 0, MAP_PIXELS, MAP_PIXELS);
-  order.forEach((slot, place) => {
-    const [x, y] = corner(place).map(cell => cell * side);
+  order.forEach((slot, position) => {
+    const [x, y] = corner(position).map(cell => cell * side);
     pen.fillStyle = colorOf(owners[slot]);
     pen.fillRect(x, y, side - 0.5, side - 0.5);
     pen.fillStyle = colorOf(targets[slot]);
@@ -125,8 +125,8 @@ async function findOwner(event) {
 }
 
 function add() {
-  confirm("Add the cluster", "It must be running, and gets a share of the slots by its weight. "
-    + "Their keys move to it while clients go on.",
+  confirm("Add the cluster", "It must be running, and gets slots in proportion to its weight. "
+    + "Their keys move to it while clients keep working.",
   ({ id, urls, weight }) => send("POST", "carp/members",
     { id, urls: urls.trim().split(/[\s,]+/), weight: Number(weight) }),
   field("Name", "id"), field("URLs of its nodes", "urls"),

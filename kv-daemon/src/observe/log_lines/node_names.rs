@@ -22,7 +22,7 @@ pub fn learn<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
 
 /// Replaces the ids of all known nodes in `line` with their names. An id in parentheses is kept,
 /// because it already follows the name, as in `node1 (n8d75)`.
-pub fn insert(line: &str) -> Cow<'_, str> {
+pub fn replace_ids(line: &str) -> Cow<'_, str> {
     let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
     replace(line, |id| names.get(id).map(String::as_str))
 }

@@ -22,7 +22,7 @@ pub fn shares(shares: &[Share], keys: usize) -> String {
          moves may be copied twice.",
         grouped(keys as u64)
     );
-    let mut svg = titled(380.0, "The share of the keys that a change copies", &text);
+    let mut svg = svg_with_title(380.0, "The share of the keys that a change copies", &text);
     let highest = shares.iter().map(|it| it.copied.max(it.ideal)).fold(0.0, f64::max);
     let y_of = value_axis(&mut svg, 80.0..340.0, 100.0 * highest, " %");
     let width = (RIGHT - LEFT) / shares.len() as f64;
@@ -47,7 +47,7 @@ pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: 
         (span.end - span.start).as_secs_f64(),
         grouped(samples.len() as u64)
     );
-    let mut svg = titled(520.0, "Writes while three clusters become four", &text);
+    let mut svg = svg_with_title(520.0, "Writes while three clusters become four", &text);
     let x_of = |time: Duration| LEFT + (RIGHT - LEFT) * time.div_duration_f64(end);
     let (upper, lower) = (90.0..250.0, 310.0..470.0);
     for plot in [&upper, &lower] {
@@ -93,7 +93,8 @@ pub fn pauses(buckets: &[(f64, u64)]) -> String {
         "{moves} moves of up to 256 slots, by the time from the freeze at the source to the \
          activation at the destination"
     );
-    let mut svg = titled(380.0, "How long writes to moving slots had to wait at most", &text);
+    let mut svg =
+        svg_with_title(380.0, "How long writes to moving slots had to wait at most", &text);
     let is_shown = |(bound, count): &&(f64, u64)| *count != 0 || (0.001..=1.0).contains(bound);
     let shown: Vec<&(f64, u64)> = buckets.iter().filter(is_shown).collect();
     let highest = shown.iter().map(|(_, count)| *count).max().unwrap_or(1);
@@ -111,7 +112,7 @@ pub fn pauses(buckets: &[(f64, u64)]) -> String {
     svg.finish()
 }
 
-fn titled(height: f64, title: &str, text: &str) -> Svg {
+fn svg_with_title(height: f64, title: &str, text: &str) -> Svg {
     let mut svg = Svg::new(WIDTH, height, title);
     svg.text("strong", Anchor::Start, LEFT, 26.0, title);
     svg.text("soft", Anchor::Start, LEFT, 48.0, text);

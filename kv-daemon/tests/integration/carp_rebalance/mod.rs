@@ -77,7 +77,7 @@ fn a_fourth_cluster_is_added_while_clients_write() {
     assert_eq!(array.shard_map().slot_counts(), [4096; 4]);
 
     let pauses = pauses(&array.clusters[3]);
-    let (copied_keys, copied_bytes) = imported(&array);
+    let (copied_keys, copied_bytes) = imported_totals(&array);
     println!(
         "{keys} keys on clusters of {nodes}, limit {} bytes/s: rebalanced in {:.2?}; {copied_keys} \
          keys and {:.1} MB were copied",
@@ -143,13 +143,13 @@ fn rebalance(array: &Array, change: Change) -> ShardMap {
 }
 
 fn share(array: &Array, keys: usize, name: &'static str, change: Change, ideal: f64) -> Share {
-    let (before, _) = imported(array);
+    let (before, _) = imported_totals(array);
     array.change(change);
-    Share { change: name, copied: (imported(array).0 - before) as f64 / keys as f64, ideal }
+    Share { change: name, copied: (imported_totals(array).0 - before) as f64 / keys as f64, ideal }
 }
 
 /// The keys and the bytes that all clusters together have copied so far.
-fn imported(array: &Array) -> (u64, u64) {
+fn imported_totals(array: &Array) -> (u64, u64) {
     let progress = array.runtime.block_on(array.client.moves()).unwrap();
     let keys = progress.reports().map(|report| report.imported_keys).sum();
     (keys, progress.reports().map(|report| report.imported_bytes).sum())

@@ -170,7 +170,7 @@ impl Cluster {
     /// The health of a node; `None` if it does not answer.
     pub fn health(&self, i: usize) -> Option<Health> {
         let response = self.nodes[i].daemon.as_ref()?.get("/health").ok()?;
-        Health::of(&response)
+        Health::parse(&response)
     }
 
     /// Waits until the health of a node meets a condition.
@@ -242,7 +242,7 @@ impl Cluster {
 
 impl Health {
     /// Parses a response to `/health`; `None` if the body has no `status` or `role`.
-    pub fn of(response: &Response) -> Option<Health> {
+    pub fn parse(response: &Response) -> Option<Health> {
         let json = response.json();
         let text = |name: &str| Some(json.get(name)?.as_str()?.to_owned());
         let number = |name: &str| json.get(name).and_then(Value::as_u64).unwrap_or(0);

@@ -147,7 +147,7 @@ impl Daemon {
 
     /// Sends a signal, unless the process has ended.
     pub fn signal(&mut self, signal: Signal) {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             kill_process(Pid::from_child(&self.child), signal).expect("signalling our own child");
         }
     }
@@ -160,7 +160,7 @@ impl Daemon {
         let what = format!("{} has stopped", self.setup.name);
         wait_for(&what, || {
             let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
-            waitid(id.clone(), options).expect("our own child can be waited for")
+            waitid(id.clone(), options).expect("waiting for our own child process")
         });
     }
 
@@ -177,14 +177,14 @@ impl Daemon {
     }
 
     /// Returns how the process ended, or `None` if it is still running.
-    pub fn ended(&mut self) -> Option<Exit> {
-        let status = self.child.try_wait().expect("our own child can be waited for")?;
+    pub fn exit_status(&mut self) -> Option<Exit> {
+        let status = self.child.try_wait().expect("waiting for our own child process")?;
         Some(status.code().map_or(Exit::Signal, Exit::Code))
     }
 
     pub fn wait(&mut self) -> Exit {
         let what = format!("{} (process {}) ends", self.setup.name, self.id());
-        wait_for(&what, || self.ended())
+        wait_for(&what, || self.exit_status())
     }
 
     /// Waits until the node serves requests.
@@ -198,7 +198,7 @@ impl Daemon {
     pub fn wait_alive(&mut self) {
         let what = format!("{} answers /livez", self.setup.name);
         wait_for(&what, || {
-            if let Some(exit) = self.ended() {
+            if let Some(exit) = self.exit_status() {
                 panic!("{} ended with {exit:?}:\n{}", self.setup.name, self.stderr());
             }
             self.get("/livez").ok().filter(|response| response.status == 200)
@@ -245,12 +245,12 @@ impl Daemon {
 
     /// The log: what the process has written to stderr since this start.
     pub fn stderr(&self) -> String {
-        self.printed("stderr", self.stderr_from)
+        self.read_output("stderr", self.stderr_from)
     }
 
     /// What the process has written to stdout since this start.
     pub fn stdout(&self) -> String {
-        self.printed("stdout", self.stdout_from)
+        self.read_output("stdout", self.stdout_from)
     }
 
     /// Waits until the node's log contains this text.
@@ -259,7 +259,7 @@ impl Daemon {
         wait_until(&what, || self.stderr().contains(part));
     }
 
-    fn printed(&self, extension: &str, from: u64) -> String {
+    fn read_output(&self, extension: &str, from: u64) -> String {
         let path = self.setup.data.with_extension(extension);
         let bytes = fs::read(path).expect("the log file we made");
         String::from_utf8_lossy(&bytes[from as usize..]).into_owned()

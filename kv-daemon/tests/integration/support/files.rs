@@ -26,7 +26,7 @@ pub fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 pub fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder can be made");
+    fs::create_dir_all(to).expect("a directory can be created");
     for (file, bytes) in contents(from) {
         let path = to.join(file.strip_prefix(from).expect("the file is below `from`"));
         fs::create_dir_all(path.parent().expect("the path has a parent")).expect("a folder");

@@ -24,7 +24,7 @@ use super::{TIMEOUT, wait_for, wait_until};
 const CLIENTS: usize = 9;
 const KEYS: usize = 16;
 /// The average pause of a client between two requests.
-const PAUSE: Duration = Duration::from_millis(2);
+const PAUSE_AVERAGE: Duration = Duration::from_millis(2);
 
 /// A group of running clients. Use only one `Load` per cluster, because all loads write the same
 /// keys.
@@ -182,7 +182,7 @@ impl Client {
         let nodes = self.shared.ports.len();
         let mut node = self.number % nodes;
         while !self.shared.stop.load(Ordering::Relaxed) {
-            std::thread::sleep(PAUSE.mul_f64(self.random.below(200) as f64 / 100.0));
+            std::thread::sleep(PAUSE_AVERAGE.mul_f64(self.random.below(200) as f64 / 100.0));
             if self.random.below(16) == 0 {
                 node = self.random.below(nodes);
             }

@@ -30,18 +30,18 @@ const CALL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many calls to one address may be in progress. Each has a thread.
 const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// How many addresses are remembered. Removed members count too.
-const FOUND_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
+const REPORTED_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// The addresses that nodes have reported for themselves.
 #[derive(Default)]
-pub(super) struct FoundAddresses {
+pub(super) struct ReportedAddresses {
     /// Ordered from oldest to newest.
-    nodes: Vec<Found>,
+    nodes: Vec<ReportedAddress>,
     /// The most recent foreign cluster that mistook this node for one of its members.
     foreign: Option<ClusterId>,
 }
 
-struct Found {
+struct ReportedAddress {
     id: NodeId,
     address: String,
     /// The node's address in the membership when `address` was reported. If the membership has a
@@ -49,10 +49,10 @@ struct Found {
     listed: Option<String>,
 }
 
-impl FoundAddresses {
+impl ReportedAddresses {
     pub(super) fn address_of(&self, id: NodeId, membership: &Membership) -> Option<String> {
         let listed = membership.member(id).map(|member| &member.address);
-        let is_current = |found: &&Found| {
+        let is_current = |found: &&ReportedAddress| {
             found.id == id && (listed.is_none() || listed == found.listed.as_ref())
         };
         self.nodes.iter().find(is_current).map(|found| &found.address).or(listed).cloned()
@@ -61,23 +61,23 @@ impl FoundAddresses {
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     /// Records the address that node `id` has reported for itself.
-    pub(super) fn found_at(&self, id: NodeId, address: String) {
+    pub(super) fn record_address(&self, id: NodeId, address: String) {
         let status = self.node.get().map(Handle::status);
         let listed = status.and_then(|it| Some(it.core.membership.member(id)?.address.clone()));
-        let nodes = &mut lock(&self.found).nodes;
+        let nodes = &mut lock(&self.reported).nodes;
         nodes.retain(|found| found.id != id);
-        if FOUND_ADDRESSES_MAX <= nodes.len() {
+        if REPORTED_ADDRESSES_MAX <= nodes.len() {
             nodes.remove(0);
         }
-        nodes.push(Found { id, address, listed });
+        nodes.push(ReportedAddress { id, address, listed });
     }
 
     /// Warns, once, that another cluster expects one of its members at this node's address.
     pub(super) fn report_foreign_caller(&self, caller: &Caller) {
-        if lock(&self.found).foreign.replace(caller.cluster) != Some(caller.cluster) {
+        if lock(&self.reported).foreign.replace(caller.cluster) != Some(caller.cluster) {
             log::warn!(
-                "{} of another cluster, {}, expects a member at {}: if this node should be that member, \
-                 start it with an empty data directory",
+                "{} from another cluster ({}) expects a member at {}: if this node should be that \
+                 member, start it with an empty data directory",
                 caller.identity,
                 caller.cluster,
                 self.me.address
@@ -141,7 +141,7 @@ fn addresses_to_call<S: StateMachine, T: MemberTransport>(
     }
     let needs_call = |id: &NodeId| leader.is_none() || (status.leads() && is_silent(*id));
     let others = membership.members().map(|(id, _)| id).filter(|id| *id != member.me.node_id);
-    let found = lock(&member.found);
+    let found = lock(&member.reported);
     let missed = others.filter(needs_call).filter_map(|id| found.address_of(id, membership));
     addresses.extend(missed.map(|address| (address, true)));
     addresses
@@ -153,9 +153,9 @@ fn call<S: StateMachine, T: MemberTransport>(
     address: &str,
     expects_member: bool,
 ) {
-    let Ok(hello) = member.hello_at(address, expects_member) else { return };
+    let Ok(hello) = member.request_hello(address, expects_member) else { return };
     if member.cluster.get().is_some_and(|it| hello.state == NodeState::Formed { cluster: *it }) {
-        member.found_at(hello.identity.node_id, hello.identity.address);
+        member.record_address(hello.identity.node_id, hello.identity.address);
     }
 }
 
@@ -170,7 +170,7 @@ fn record_new_address<S: StateMachine, T: MemberTransport>(
     let moved = membership.members().filter(|(id, _)| !is_silent(*id)).find_map(|(id, listed)| {
         let address = match id == member.me.node_id {
             true => member.me.address.clone(),
-            false => lock(&member.found).address_of(id, membership)?,
+            false => lock(&member.reported).address_of(id, membership)?,
         };
         (address != listed.address).then(|| (id, Member { name: listed.name.clone(), address }))
     });

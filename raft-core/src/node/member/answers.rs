@@ -27,14 +27,14 @@ pub(super) fn answer<S: StateMachine, T: MemberTransport>(
 ) -> Answer {
     match request {
         Request::Hello(caller) => {
-            caller.into_iter().for_each(|caller| called_by(member, caller));
+            caller.into_iter().for_each(|caller| record_caller(member, caller));
             Answer::Hello(member.hello().into())
         }
         Request::Admit { node, votes, is_forwarded } => add(member, node, votes, is_forwarded),
         Request::Remove { leader, id } => remove(member, leader, id),
-        Request::Place { leader, .. } => {
-            match as_leader(member, leader).map(|it| it.place(commands)) {
-                Some(Ok(placed)) => Answer::Placed(placed),
+        Request::AppendCommands { leader, .. } => {
+            match as_leader(member, leader).map(|it| it.append_commands(commands)) {
+                Some(Ok(positions)) => Answer::Appended(positions),
                 // The sender takes this as an unknown outcome.
                 Some(Err(why)) => Answer::Refused(why.to_string()),
                 None => not_leader(member),
@@ -45,7 +45,7 @@ pub(super) fn answer<S: StateMachine, T: MemberTransport>(
 
 /// Records the caller's address. Also detects a lost disk: this node belongs to no cluster, but the
 /// caller's cluster has a member at this address.
-fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
+fn record_caller<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, caller: Caller) {
     match (member.cluster.get(), &member.bootstrap) {
         (Some(cluster), _) if *cluster != caller.cluster => {
             if caller.expects_member {
@@ -55,11 +55,11 @@ fn called_by<S: StateMachine, T: MemberTransport>(member: &MemberNode<S, T>, cal
         }
         (None, Some(bootstrap)) if caller.expects_member => {
             let peer = PeerSpec { name: None, address: caller.identity.address.clone() };
-            lock(bootstrap).called_by(member.clock.now(), peer);
+            lock(bootstrap).record_caller(member.clock.now(), peer);
         }
         _ => {}
     }
-    member.found_at(caller.identity.node_id, caller.identity.address);
+    member.record_address(caller.identity.node_id, caller.identity.address);
 }
 
 /// Adds the node `new` if this node is the leader. Otherwise forwards the request to the leader,
@@ -78,7 +78,9 @@ fn add<S: StateMachine, T: MemberTransport>(
         Some(leader) if !is_forwarded => {
             let request = Request::Admit { node: new, votes, is_forwarded: true };
             let answer = member.ask_member(leader, &request, &[], CHANGE_ANSWER_TIMEOUT / 2);
-            return answer.unwrap_or_else(|why| Answer::NotNow(format!("the leader: {why}")));
+            return answer.unwrap_or_else(|why| {
+                Answer::NotNow(format!("forwarding to the leader failed: {why}"))
+            });
         }
         _ => {
             return Answer::NotNow(
@@ -87,12 +89,12 @@ fn add<S: StateMachine, T: MemberTransport>(
         }
     }
     let (id, address) = (new.node_id, &new.address);
-    let hello = match member.hello_at(address, false) {
+    let hello = match member.request_hello(address, false) {
         Ok(hello) if hello.identity.node_id == id => hello,
         Ok(hello) => {
             return Answer::Refused(format!("the node at {address} is {}", hello.identity));
         }
-        Err(why) => return Answer::NotNow(format!("the leader does not reach {address}: {why}")),
+        Err(why) => return Answer::NotNow(format!("the leader cannot reach {address}: {why}")),
     };
     let (status, now) = (node.status(), node.now());
     // Only the leader knows how long a member has been silent.
@@ -103,7 +105,7 @@ fn add<S: StateMachine, T: MemberTransport>(
     match admit(&hello, *cluster, &status.core.membership, votes, silent_for) {
         Ok((member, goal)) => {
             if let LearnerGoal::Replacement(old) = goal {
-                log::warn!("{new} takes the place of {old}, which does not answer any more");
+                log::warn!("{new} replaces {old}, which no longer answers");
             }
             change(node, MembershipChange::Add { id, member, goal })
         }
@@ -150,7 +152,7 @@ pub(super) fn remove<S: StateMachine, T: MemberTransport>(
     match change(node, MembershipChange::Remove(id)) {
         // Only the joint membership is committed. The leader still has to commit the final one.
         Answer::Done if node.status().core.committed_membership.contains(id) => {
-            Answer::NotNow("the removal has begun".to_owned())
+            Answer::NotNow("the removal is still in progress".to_owned())
         }
         answer => answer,
     }
@@ -174,5 +176,5 @@ fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> O
 }
 
 fn not_leader<S: StateMachine, T>(member: &MemberNode<S, T>) -> Answer {
-    Answer::NotNow(format!("{} does not lead", member.me))
+    Answer::NotNow(format!("{} is not the leader", member.me))
 }

@@ -22,13 +22,13 @@ const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of a request, reported by the thread that sent it.
-enum Answered {
+enum RequestResult {
     Hello(u64, Result<Hello, String>),
     Admission(Result<(), String>),
 }
 
 /// Sends a request, and waits for its result.
-type Question<S, T> = Box<dyn FnOnce(&MemberNode<S, T>) -> Answered + Send>;
+type Question<S, T> = Box<dyn FnOnce(&MemberNode<S, T>) -> RequestResult + Send>;
 
 pub(super) fn begin(
     me: &Identity,
@@ -84,19 +84,23 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
         drop(state);
         for question in questions {
             send(Box::new(move |it| {
-                Answered::Hello(question.id, it.hello_at(&question.address, false))
+                RequestResult::Hello(question.id, it.request_hello(&question.address, false))
             }))?;
         }
         if let Some(address) = to_ask {
             ask_at = Time::NEVER;
-            send(Box::new(move |it| Answered::Admission(request_admission(it, &address, votes))))?;
+            send(Box::new(move |it| {
+                RequestResult::Admission(request_admission(it, &address, votes))
+            }))?;
         }
         match answered.recv_timeout(deadline.since(clock.now())) {
-            Ok(Answered::Hello(id, hello)) => lock(bootstrap).handle_answer(clock.now(), id, hello),
-            Ok(Answered::Admission(admitted)) => {
+            Ok(RequestResult::Hello(id, hello)) => {
+                lock(bootstrap).handle_answer(clock.now(), id, hello)
+            }
+            Ok(RequestResult::Admission(admitted)) => {
                 ask_at = clock.now() + ADMISSION_INTERVAL;
                 if let Err(why) = admitted {
-                    lock(bootstrap).not_admitted(clock.now(), why);
+                    lock(bootstrap).record_refusal(clock.now(), why);
                 }
             }
             Err(_) => {}

@@ -27,14 +27,14 @@ use bytes::Bytes;
 
 pub use options::{Discovery, MemberOptions};
 
-use self::addresses::FoundAddresses;
+use self::addresses::ReportedAddresses;
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
 use super::errors::{OpenError, RemoveError};
 use super::forming::store_decision;
 use super::handle::Handle;
 use super::open::{Node, OpenedNode, open_disk, random_bits};
-use super::submit::Placement;
+use super::submit::BatchAnswer;
 use super::{lock, worker};
 use crate::bootstrap::{
     Bootstrap, BootstrapDecision, Hello, Identity, NodeState, PROTOCOL, PeerSpec, Wording,
@@ -59,7 +59,7 @@ const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// The minimum timeout for forwarding a batch of commands to the leader. The timeout is two
 /// election timeouts (by then a hung leader has been replaced) or this, whichever is longer, plus
 /// one second per MiB.
-const PLACE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The size limit for an answer from another node. The limit also keeps our own answers small,
 /// since they may quote another node's error text. The answer to a full batch of commands needs
 /// less than a fifth of this limit.
@@ -82,7 +82,7 @@ struct MemberNode<S: StateMachine, T> {
     cluster: OnceLock<ClusterId>,
     /// Set when the node runs.
     node: OnceLock<Handle<S>>,
-    found: Mutex<FoundAddresses>,
+    reported: Mutex<ReportedAddresses>,
 }
 
 /// The interface through which a [`Node`] uses its [`MemberNode`]. It hides the transport type.
@@ -145,7 +145,7 @@ impl<S: StateMachine> Node<S> {
             bootstrap: bootstrap.map(Mutex::new),
             cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             node: OnceLock::new(),
-            found: Mutex::default(),
+            reported: Mutex::default(),
         });
         member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
         let mut node = member.start(dir, options, state).inspect_err(|_| member.close())?;
@@ -267,7 +267,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
 
     /// Asks the node at this address who it is. Set `expects_member` if our membership lists the
     /// address.
-    fn hello_at(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
+    fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {
         let caller = |cluster: &ClusterId| Caller {
             identity: self.me.clone(),
             cluster: *cluster,
@@ -281,12 +281,13 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     }
 
     /// Sends a batch of submitted commands to the leader.
-    fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> Placement {
+    fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> BatchAnswer {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
         let for_bytes = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
-        let timeout = PLACE_TIMEOUT_MIN.max(self.election_timeout * 2) + for_bytes;
-        match self.ask_member(leader, &Request::Place { leader, lengths }, &commands, timeout)? {
-            Answer::Placed(placed) if placed.len() == commands.len() => Ok(placed),
+        let timeout = FORWARD_TIMEOUT_MIN.max(self.election_timeout * 2) + for_bytes;
+        let request = Request::AppendCommands { leader, lengths };
+        match self.ask_member(leader, &request, &commands, timeout)? {
+            Answer::Appended(positions) if positions.len() == commands.len() => Ok(positions),
             Answer::NotNow(_) => {
                 Ok(vec![Err(ProposalRefusal::NotLeader { leader: None }); commands.len()])
             }
@@ -314,7 +315,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     ) -> Result<Answer, RequestError> {
         let answer = self.transport.request(address, request.encode(commands), timeout)?;
         if ANSWER_BYTES_MAX < answer.len() {
-            return Err(RequestError::NoAnswer(format!("an answer of {} bytes", answer.len())));
+            let why = format!("an oversized answer of {} bytes", answer.len());
+            return Err(RequestError::NoAnswer(why));
         }
         Answer::decode(&answer).map_err(|why| RequestError::NoAnswer(why.to_string()))
     }
@@ -351,7 +353,7 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
 
     fn address_of(&self, peer: NodeId) -> Option<String> {
         let status = self.node.get()?.status();
-        lock(&self.found).address_of(peer, &status.core.membership)
+        lock(&self.reported).address_of(peer, &status.core.membership)
     }
 
     fn receive(&self, messages: Vec<Message>) {

@@ -82,15 +82,15 @@ impl MemberOptions {
             &self.discovery;
         if !(1..=MEMBERS_MAX).contains(&all.len()) {
             return Err(OpenError::Config(format!(
-                "name 1 to {MEMBERS_MAX} members, not {}",
+                "list 1 to {MEMBERS_MAX} member addresses, not {}",
                 all.len()
             )));
         }
         let parse = |address: &str| match address.len() <= ADDRESS_BYTES_MAX {
             true => address.parse::<PeerSpec>().map_err(OpenError::Config),
-            false => {
-                Err(OpenError::Config(format!("an address has at most {ADDRESS_BYTES_MAX} bytes")))
-            }
+            false => Err(OpenError::Config(format!(
+                "an address must have at most {ADDRESS_BYTES_MAX} bytes"
+            ))),
         };
         parse(own)?;
         let mut peers = all.iter().map(|address| parse(address)).collect::<Result<Vec<_>, _>>()?;
@@ -98,13 +98,13 @@ impl MemberOptions {
             peers.iter().map(|peer| canonical(&peer.address)).collect();
         if distinct.len() < peers.len() {
             return Err(OpenError::Config(format!(
-                "{all:?} has an address twice; members on one machine need different ports"
+                "{all:?} lists an address twice; members on one machine need different ports"
             )));
         }
         peers.retain(|peer| canonical(&peer.address) != canonical(own));
         if peers.is_empty() && !matches!(self.discovery, Discovery::Form(_)) {
             return Err(OpenError::Config(format!(
-                "{own} cannot join itself: name another member"
+                "{own} cannot join itself: give the address of another member"
             )));
         }
         Ok(peers)

@@ -25,7 +25,7 @@ pub(super) enum Request {
     Remove { leader: NodeId, id: NodeId },
     /// Append commands to the leader's log. Their bytes follow the encoded request, and `lengths`
     /// gives the length of each.
-    Place { leader: NodeId, lengths: Vec<u64> },
+    AppendCommands { leader: NodeId, lengths: Vec<u64> },
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(super) enum Answer {
     Refused(String),
     /// The request may be repeated. If it was a batch, nothing of it was appended.
     NotNow(String),
-    Placed(Vec<Result<LogPosition, ProposalRefusal>>),
+    Appended(Vec<Result<LogPosition, ProposalRefusal>>),
 }
 
 /// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
@@ -75,10 +75,10 @@ impl Request {
             Request::Hello(Some(Caller { identity: node, .. })) | Request::Admit { node, .. } => {
                 node.check().map_err(|why| Malformed(format!("a request with {why}")))?;
             }
-            Request::Place { lengths, .. } if BATCH_COMMANDS_MAX < lengths.len() => {
+            Request::AppendCommands { lengths, .. } if BATCH_COMMANDS_MAX < lengths.len() => {
                 return Err(Malformed(format!("a batch of {} commands", lengths.len())));
             }
-            Request::Place { lengths, .. } => {
+            Request::AppendCommands { lengths, .. } => {
                 for length in lengths {
                     let command = usize::try_from(*length).ok().and_then(|it| rest.split_off(..it));
                     let command =
@@ -90,7 +90,7 @@ impl Request {
         }
         match rest.len() {
             0 => Ok((request, commands)),
-            left => Err(Malformed(format!("a request with {left} bytes after it"))),
+            left => Err(Malformed(format!("a request with {left} trailing bytes"))),
         }
     }
 }
@@ -108,7 +108,7 @@ impl Answer {
     pub(super) fn unexpected(self) -> String {
         match self {
             Answer::Refused(why) | Answer::NotNow(why) => why,
-            _ => "the answer does not fit the request".to_owned(),
+            _ => "the answer does not match the request".to_owned(),
         }
     }
 }
@@ -142,14 +142,16 @@ mod tests {
     #[test]
     fn a_batch_is_decoded_only_if_its_lengths_fit_its_bytes() {
         let commands = [Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")];
-        let place =
-            |lengths: &[u64]| Request::Place { leader: NodeId(1), lengths: lengths.to_vec() };
-        let bytes = place(&[3, 0, 5]).encode(&commands);
-        assert_eq!(Request::decode(&bytes), Ok((place(&[3, 0, 5]), commands.to_vec())));
+        let append = |lengths: &[u64]| Request::AppendCommands {
+            leader: NodeId(1),
+            lengths: lengths.to_vec(),
+        };
+        let bytes = append(&[3, 0, 5]).encode(&commands);
+        assert_eq!(Request::decode(&bytes), Ok((append(&[3, 0, 5]), commands.to_vec())));
         (0..bytes.len()).for_each(|end| assert!(Request::decode(&bytes[..end]).is_err()));
         let too_many = [&[8][..], &[0; BATCH_COMMANDS_MAX]].concat();
         for lengths in [&[3, 0, 4][..], &[3, 0, u64::MAX], &too_many] {
-            assert!(Request::decode(&place(lengths).encode(&commands)).is_err());
+            assert!(Request::decode(&append(lengths).encode(&commands)).is_err());
         }
     }
 }

@@ -47,7 +47,7 @@ struct Head {
 }
 
 pub(super) struct EncryptedFile {
-    stored: Box<dyn DiskFile>,
+    inner: Box<dyn DiskFile>,
     secrets: Arc<Secrets>,
     /// Set when the salt of the file is known.
     cipher: OnceCell<FileCipher>,
@@ -58,18 +58,18 @@ pub(super) struct EncryptedFile {
 }
 
 impl EncryptedFile {
-    pub(super) fn new(stored: Box<dyn DiskFile>, secrets: Arc<Secrets>) -> EncryptedFile {
+    pub(super) fn new(inner: Box<dyn DiskFile>, secrets: Arc<Secrets>) -> EncryptedFile {
         let (cipher, length_min) = (OnceCell::new(), Cell::new(0));
-        EncryptedFile { stored, secrets, cipher, length_min, buffer: Vec::new() }
+        EncryptedFile { inner, secrets, cipher, length_min, buffer: Vec::new() }
     }
 
     fn head(&self) -> io::Result<Head> {
-        let stored_bytes = self.stored.len()?;
+        let stored_bytes = self.inner.len()?;
         let mut bytes = [0; Head::BYTES];
         if stored_bytes < bytes.len() as u64 {
             return Ok(Head::default());
         }
-        self.stored.read_at(0, &mut bytes)?;
+        self.inner.read_at(0, &mut bytes)?;
         let head = Head::decode(&bytes, stored_bytes);
         self.length_min.set(head.length);
         Ok(head)
@@ -98,7 +98,7 @@ impl EncryptedFile {
             self.clear_after(head.length)?;
             head.length = head.length.max(end);
             let from = if is_new { 0 } else { LENGTH_AT };
-            self.stored.write_at(from as u64, &head.encode()[from..])?;
+            self.inner.write_at(from as u64, &head.encode()[from..])?;
             self.length_min.set(head.length);
         }
         Ok(())
@@ -109,9 +109,9 @@ impl EncryptedFile {
     /// if a crash kept appended sectors but lost the new length.
     fn clear_after(&mut self, length: u64) -> io::Result<()> {
         let end = length.next_multiple_of(SECTOR_BYTES);
-        let rest = self.stored.len()?.saturating_sub(HEAD_BYTES + end);
+        let rest = self.inner.len()?.saturating_sub(HEAD_BYTES + end);
         if 0 < rest {
-            self.stored.write_zeroes(HEAD_BYTES + end, rest)?;
+            self.inner.write_zeroes(HEAD_BYTES + end, rest)?;
         }
         let used = (length % SECTOR_BYTES) as usize;
         if used == 0 || is_zero(&self.sector(length / SECTOR_BYTES)?[used..]) {
@@ -123,7 +123,7 @@ impl EncryptedFile {
     /// The contents of one sector; zeroes when it is not stored.
     fn sector(&self, number: u64) -> io::Result<[u8; SECTOR]> {
         let mut sector = [0; SECTOR];
-        match self.stored.read_at(stored_at(number), &mut sector) {
+        match self.inner.read_at(sector_offset(number), &mut sector) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok([0; SECTOR]),
             read => read?,
         }
@@ -151,7 +151,7 @@ impl EncryptedFile {
             buffer.extend_from_slice(&self.sector(end / SECTOR_BYTES)?[after as usize..]);
         }
         self.cipher()?.encrypt(first, &mut buffer);
-        let written = self.stored.write_at(stored_at(first), &buffer);
+        let written = self.inner.write_at(sector_offset(first), &buffer);
         self.buffer = buffer;
         written
     }
@@ -173,7 +173,7 @@ impl DiskFile for EncryptedFile {
         }
         let (whole, last) = rest.split_at_mut(rest.len() / SECTOR * SECTOR);
         if !whole.is_empty() {
-            self.stored.read_at(stored_at(number), whole)?;
+            self.inner.read_at(sector_offset(number), whole)?;
             self.cipher()?.decrypt(number, whole);
             number += (whole.len() / SECTOR) as u64;
         }
@@ -210,12 +210,12 @@ impl DiskFile for EncryptedFile {
             return self.write_part(offset, &[0; SECTOR][..bytes as usize]);
         }
         self.write_part(offset, &[0; SECTOR][..(first - offset) as usize])?;
-        self.stored.write_zeroes(HEAD_BYTES + first, last - first)?;
+        self.inner.write_zeroes(HEAD_BYTES + first, last - first)?;
         self.write_part(last, &[0; SECTOR][..(end - last) as usize])
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.stored.sync()
+        self.inner.sync()
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -268,7 +268,7 @@ pub fn encrypt_file(secret: &[u8], salt: [u8; 32], contents: &[u8]) -> Vec<u8> {
 }
 
 /// Where a sector of the contents is in the stored file.
-fn stored_at(sector: u64) -> u64 {
+fn sector_offset(sector: u64) -> u64 {
     HEAD_BYTES + sector * SECTOR_BYTES
 }
 

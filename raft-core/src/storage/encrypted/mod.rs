@@ -52,7 +52,7 @@ pub const SECRET_BYTES_MIN: usize = 32;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct EncryptedDisk {
-    stored: Arc<dyn Disk>,
+    inner: Arc<dyn Disk>,
     secrets: Arc<Secrets>,
 }
 
@@ -72,7 +72,7 @@ impl EncryptedDisk {
     /// Fails if the secret is too short ([`StorageError::ShortSecret`]), if it is the wrong one for
     /// this directory ([`StorageError::WrongSecret`]), or if the directory has unencrypted files
     /// ([`StorageError::NotEncrypted`]). In these cases nothing is changed.
-    pub fn open(stored: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
+    pub fn open(inner: Arc<dyn Disk>, secret: &[u8]) -> Result<EncryptedDisk, StorageError> {
         let mut random = [0; 32];
         getrandom::fill(&mut random).map_err(|error| {
             StorageError::io(
@@ -81,13 +81,13 @@ impl EncryptedDisk {
                 io::Error::other(error.to_string()),
             )
         })?;
-        EncryptedDisk::open_with_random(stored, secret, random)
+        EncryptedDisk::open_with_random(inner, secret, random)
     }
 
     /// Like [`EncryptedDisk::open`], for simulations: the same random bytes and the same calls give
     /// the same files. `random` must be different each time a directory is opened.
     pub fn open_with_random(
-        stored: Arc<dyn Disk>,
+        inner: Arc<dyn Disk>,
         secret: &[u8],
         random: [u8; 32],
     ) -> Result<EncryptedDisk, StorageError> {
@@ -96,21 +96,21 @@ impl EncryptedDisk {
             return Err(StorageError::ShortSecret { bytes, bytes_min });
         }
         let secrets = Secrets { secret: secret.to_vec(), random, salts: AtomicU64::new(0) };
-        let key = match KeyFile::load(&*stored)? {
+        let key = match KeyFile::load(&*inner)? {
             Some(key) => key,
-            None => create_key(&*stored, &secrets)?,
+            None => create_key(&*inner, &secrets)?,
         };
         if !key.fits(secret) {
-            return Err(StorageError::WrongSecret { file: stored.describe(KEY) });
+            return Err(StorageError::WrongSecret { file: inner.describe(KEY) });
         }
         // If the process that created KEY died right afterwards, the file's name may be only in the
         // page cache. KEY has to be durable before the first encrypted file is.
-        stored.sync_dir("").map_err(stored.failed("sync", KEY))?;
-        Ok(EncryptedDisk { stored, secrets: Arc::new(secrets) })
+        inner.sync_dir("").map_err(inner.failed("sync", KEY))?;
+        Ok(EncryptedDisk { inner, secrets: Arc::new(secrets) })
     }
 
-    fn file(&self, stored: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
-        Box::new(EncryptedFile::new(stored, Arc::clone(&self.secrets)))
+    fn file(&self, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+        Box::new(EncryptedFile::new(inner, Arc::clone(&self.secrets)))
     }
 }
 
@@ -146,45 +146,45 @@ fn is_key_file(path: &str) -> bool {
 impl Disk for EncryptedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         assert!(!is_key_file(path), "only the encryption writes KEY");
-        self.stored.create(path).map(|stored| self.file(stored))
+        self.inner.create(path).map(|inner| self.file(inner))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         if is_key_file(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        self.stored.open(path).map(|stored| self.file(stored))
+        self.inner.open(path).map(|inner| self.file(inner))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         assert!(!is_key_file(from) && !is_key_file(to), "only the encryption writes KEY");
-        self.stored.rename(from, to)
+        self.inner.rename(from, to)
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
         assert!(!is_key_file(path), "KEY is never removed");
-        self.stored.remove(path)
+        self.inner.remove(path)
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let mut names = self.stored.list(dir)?;
+        let mut names = self.inner.list(dir)?;
         names.retain(|name| !dir.is_empty() || !is_key_file(name));
         Ok(names)
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
-        self.stored.create_dir(dir)
+        self.inner.create_dir(dir)
     }
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
-        self.stored.sync_dir(dir)
+        self.inner.sync_dir(dir)
     }
 
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
-        self.stored.lock(path, note)
+        self.inner.lock(path, note)
     }
 
     fn describe(&self, path: &str) -> String {
-        self.stored.describe(path)
+        self.inner.describe(path)
     }
 }

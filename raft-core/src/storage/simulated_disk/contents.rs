@@ -248,7 +248,7 @@ impl Contents {
         let position = &mut self.positions[sector];
         if *position == 0 {
             self.stored.push([0; SECTOR_BYTES]);
-            *position = u32::try_from(self.stored.len()).expect("2 TiB exceed any memory");
+            *position = u32::try_from(self.stored.len()).expect("2 TiB cannot fit in memory");
         }
         &mut self.stored[*position as usize - 1]
     }

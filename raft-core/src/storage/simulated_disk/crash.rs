@@ -122,7 +122,7 @@ fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
     // vice versa.
     let pattern = LossPattern::draw(rng);
     for (path, inode) in &tree.names {
-        let file = state.files.get_mut(inode).expect("a name leads to a file");
+        let file = state.files.get_mut(inode).expect("every name refers to a file");
         if !file.is_durable() {
             let contents = contents_after_crash(file, pattern, damage, rng, &mut effects);
             *file = File { is_damaged: file.is_damaged, ..File::from_durable(contents) };
@@ -158,7 +158,7 @@ fn contents_after_crash(
         let fate = match (fate, damage) {
             // Tear only where recovery will not report damage (see the top of this file).
             (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && incomplete => {
-                if tears && rng.chance(250_000) { Fate::Torn } else { fate }
+                if tears && rng.chance_ppm(250_000) { Fate::Torn } else { fate }
             }
             (_, true) if tears => match rng.below(4) {
                 0 => Fate::Torn,
@@ -241,7 +241,7 @@ impl LossPattern {
             LossPattern::KeepAll => count as u64,
             LossPattern::KeepFirst => rng.below(count as u64 + 1),
             LossPattern::KeepWithChance(chance) => {
-                return (0..count).map(|_| rng.chance(chance)).collect();
+                return (0..count).map(|_| rng.chance_ppm(chance)).collect();
             }
         };
         (0..count as u64).map(|at| at < first).collect()

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::contents::{File, SECTOR_BYTES};
-use super::names::{Change, folder, missing};
-use super::state::{Failure, State, full};
+use super::names::{Change, folder, not_found_error};
+use super::state::{Failure, State, disk_full_error};
 use super::{OpKind, SimulatedDisk};
 use crate::storage::disk::{Disk, DiskFile};
 
@@ -110,7 +110,7 @@ impl Disk for SimulatedDisk {
         let (mut state, process) = self.state_and_process();
         state.begin(process, OpKind::SyncDir, dir)?;
         if !state.live.dirs.contains(dir) {
-            return Err(missing(dir));
+            return Err(not_found_error(dir));
         }
         state.sync_dir(dir);
         Ok(())
@@ -158,7 +158,7 @@ impl DiskFile for OpenFile {
     fn sync(&mut self) -> io::Result<()> {
         let shared = &self.disk.shared;
         let mut state = self.disk.state();
-        if state.hold_syncs && state.runs(self.process) {
+        if state.hold_syncs && state.is_running(self.process) {
             let path = state.file(self.inode).path.clone();
             state.held_syncs.push(path);
             shared.changed.notify_all();
@@ -207,7 +207,7 @@ impl OpenFile {
         let grows = if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
         let missing = state.take_free(&path, grows);
         write(state.file(self.inode), len.saturating_sub(missing));
-        if missing == 0 { Ok(()) } else { Err(full()) }
+        if missing == 0 { Ok(()) } else { Err(disk_full_error()) }
     }
 }
 
@@ -215,7 +215,7 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         let mut state = self.disk.state();
         // The files of a process were closed when it ended.
-        if state.runs(self.process) {
+        if state.is_running(self.process) {
             let file = state.file(self.inode);
             file.handles -= 1;
             if file.handles == 0 {

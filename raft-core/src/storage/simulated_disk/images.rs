@@ -39,7 +39,7 @@ impl State {
         }
         tree.drop_orphans();
         let mut image = State::new(0);
-        image.inodes = self.inodes;
+        image.last_inode = self.last_inode;
         for inode in self.reachable() {
             let file = &self.files[&inode];
             let path = || file.path.to_string();

@@ -201,7 +201,7 @@ impl SimulatedDisk {
     /// Sets how many bytes are free; `None`: no limit. A write that needs more writes what fits,
     /// and fails with `StorageFull`. With no byte left, no file, name or folder can be created
     /// either. Removing files frees nothing, as if other programs used the space at once.
-    pub fn set_free(&self, bytes: Option<u64>) {
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
         self.state().free = bytes;
     }
 

@@ -22,13 +22,13 @@ pub(super) enum Change {
 
 impl Tree {
     pub(super) fn inode(&self, path: &str) -> io::Result<u64> {
-        self.names.get(path).copied().ok_or_else(|| missing(path))
+        self.names.get(path).copied().ok_or_else(|| not_found_error(path))
     }
 
     /// Fails if the folder of this path does not exist.
     pub(super) fn check_folder_of(&self, path: &str) -> io::Result<()> {
         let dir = folder(path);
-        if self.dirs.contains(dir) { Ok(()) } else { Err(missing(dir)) }
+        if self.dirs.contains(dir) { Ok(()) } else { Err(not_found_error(dir)) }
     }
 
     pub(super) fn apply(&mut self, change: &Change) {
@@ -90,7 +90,7 @@ pub(super) fn folder(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(folder, _)| folder)
 }
 
-pub(super) fn missing(path: &str) -> io::Error {
+pub(super) fn not_found_error(path: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{path:?} does not exist"))
 }
 

@@ -55,7 +55,7 @@ impl Rng {
     }
 
     /// True with a probability of `ppm` parts per million.
-    pub fn chance(&mut self, ppm: u32) -> bool {
+    pub fn chance_ppm(&mut self, ppm: u32) -> bool {
         // Nothing is drawn for a chance of 0, so a fault that is off does not change the stream.
         0 < ppm && self.below(1_000_000) < u64::from(ppm)
     }
@@ -79,7 +79,7 @@ impl Rng {
     }
 
     /// A duration from `low` to `high`, uniform, in whole nanoseconds.
-    pub fn span(&mut self, low: Duration, high: Duration) -> Duration {
+    pub fn uniform_duration(&mut self, low: Duration, high: Duration) -> Duration {
         let (low, high) = (low.as_nanos() as u64, high.as_nanos() as u64);
         Duration::from_nanos(if low < high { self.range(low..high + 1) } else { low })
     }
@@ -117,8 +117,8 @@ mod tests {
             assert!((5..=500).contains(&rng.log_uniform(5, 500)));
         }
         assert!(seen.iter().all(|count| 50 < *count), "{seen:?}");
-        let hits = (0..10_000).filter(|_| rng.chance(250_000)).count();
+        let hits = (0..10_000).filter(|_| rng.chance_ppm(250_000)).count();
         assert!((2200..2800).contains(&hits), "{hits}");
-        assert!(!rng.chance(0) && rng.chance(1_000_000));
+        assert!(!rng.chance_ppm(0) && rng.chance_ppm(1_000_000));
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct State {
     /// The files by inode number.
     pub(super) files: BTreeMap<u64, File>,
     /// The last inode number that was used.
-    pub(super) inodes: u64,
+    pub(super) last_inode: u64,
     /// The files and folders as a process sees them.
     pub(super) live: Tree,
     /// The files and folders as of the last sync of each folder.
@@ -86,7 +86,7 @@ impl State {
         let stream = |number| Rng::stream(seed, "a disk's own", number);
         State {
             files: BTreeMap::new(),
-            inodes: 0,
+            last_inode: 0,
             live: Tree::default(),
             durable: Tree::default(),
             pending: Vec::new(),
@@ -120,7 +120,7 @@ impl State {
         self.free_unreachable();
     }
 
-    pub(super) fn runs(&self, process: u64) -> bool {
+    pub(super) fn is_running(&self, process: u64) -> bool {
         self.last_ended_process < process
     }
 
@@ -129,7 +129,11 @@ impl State {
         if self.ops_left == Some(0) {
             self.has_stopped = true;
         }
-        if self.has_stopped || !self.runs(process) { Err(process_ended_error()) } else { Ok(()) }
+        if self.has_stopped || !self.is_running(process) {
+            Err(process_ended_error())
+        } else {
+            Ok(())
+        }
     }
 
     /// Begins an operation that changes the disk: counts and logs it. Fails if its process has
@@ -170,7 +174,7 @@ impl State {
     /// Fails if a fault was planned for this operation.
     pub(super) fn check_planned_faults(&mut self, kind: OpKind) -> io::Result<()> {
         if self.fault_is_due(kind, Failure::NoSpace) {
-            return Err(full());
+            return Err(disk_full_error());
         }
         match self.fault_is_due(kind, Failure::Error) {
             true => Err(io::Error::other(format!("input/output error: {kind:?} failed"))),
@@ -194,7 +198,11 @@ impl State {
 
     /// Fails if there is no room for a new name, file or folder.
     pub(super) fn check_room(&self, path: &str) -> io::Result<()> {
-        if self.free == Some(0) && !self.has_room_for(path) { Err(full()) } else { Ok(()) }
+        if self.free == Some(0) && !self.has_room_for(path) {
+            Err(disk_full_error())
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether this file may be created and grow even on a full disk.
@@ -238,9 +246,9 @@ impl State {
     }
 
     pub(super) fn new_file(&mut self, file: File) -> u64 {
-        self.inodes += 1;
-        self.files.insert(self.inodes, file);
-        self.inodes
+        self.last_inode += 1;
+        self.files.insert(self.last_inode, file);
+        self.last_inode
     }
 
     pub(super) fn change(&mut self, change: Change) {
@@ -312,7 +320,7 @@ impl Default for State {
     }
 }
 
-pub(super) fn full() -> io::Error {
+pub(super) fn disk_full_error() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk")
 }
 

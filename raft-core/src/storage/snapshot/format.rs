@@ -140,7 +140,7 @@ pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
 
 /// Reads the header's length from its first page. `file` is the file name for error messages.
 pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
-    assert_eq!(page.len(), PAGE_BYTES, "the first page tells the length");
+    assert_eq!(page.len(), PAGE_BYTES, "the caller passes exactly one page");
     if !page.starts_with(MAGIC) {
         let found = String::from_utf8_lossy(&page[..MAGIC.len()]).into_owned();
         return Err(StorageError::damage(file, 0, "the magic RAFTSNAP", format!("{found:?}")));
@@ -174,10 +174,11 @@ pub fn decode_header(
     owner.check(FileOwner { cluster, node }, file)?;
     let end = META_AT.saturating_add(u32_at(bytes, 32) as usize);
     let meta = bytes.get(META_AT..end).ok_or_else(|| {
-        StorageError::damage(file, 32, "a meta inside the header", format!("its end at {end}"))
+        StorageError::damage(file, 32, "metadata inside the header", format!("its end at {end}"))
     })?;
-    codec::decode_snapshot_meta(meta)
-        .map_err(|error| StorageError::damage(file, META_AT as u64, "a meta", error.to_string()))
+    codec::decode_snapshot_meta(meta).map_err(|error| {
+        StorageError::damage(file, META_AT as u64, "valid metadata", error.to_string())
+    })
 }
 
 /// Appends a piece as a record.

@@ -45,7 +45,12 @@ impl SnapshotStore {
         let found = reader.meta.position;
         if found != position {
             let expected = format!("the snapshot at {position}");
-            return Err(StorageError::damage(reader.name, 0, expected, format!("that at {found}")));
+            return Err(StorageError::damage(
+                reader.name,
+                0,
+                expected,
+                format!("the one at {found}"),
+            ));
         }
         Ok(reader)
     }
@@ -63,7 +68,12 @@ impl SnapshotReader {
         let read = |length: usize| {
             if file_length < length as u64 {
                 let expected = format!("a header of {length} bytes");
-                return Err(StorageError::damage(&name, file_length, expected, "the file's end"));
+                return Err(StorageError::damage(
+                    &name,
+                    file_length,
+                    expected,
+                    "the end of the file",
+                ));
             }
             let mut bytes = vec![0; length];
             file.read_at(0, &mut bytes).map_err(disk.failed("read", path))?;
@@ -140,7 +150,7 @@ impl SnapshotReader {
                 }
                 Ok(Some(record_length))
             }
-            Err(len) => Err(self.damage("a piece's length".into(), len.to_string())),
+            Err(len) => Err(self.damage("a valid piece length".into(), len.to_string())),
         }
     }
 
@@ -179,7 +189,7 @@ impl SnapshotReader {
     fn check_footer(&mut self) -> Result<(), StorageError> {
         self.fill(FOOTER_BYTES, "the footer")?;
         let Some(footer) = decode_footer(self.unconsumed()) else {
-            return Err(self.damage("a footer whose CRC holds".into(), "another CRC".into()));
+            return Err(self.damage("a footer with a valid CRC".into(), "another CRC".into()));
         };
         let (pieces, digest) = (self.pieces, self.digest.finish());
         if (footer.pieces, footer.digest) != (pieces, digest) {
@@ -210,7 +220,7 @@ impl SnapshotReader {
         let left = self.meta.body_bytes - self.at;
         if left < need as u64 {
             return Err(
-                self.damage(format!("{what} of {need} bytes"), format!("{left} to the end"))
+                self.damage(format!("{what} of {need} bytes"), format!("only {left} bytes"))
             );
         }
         self.buffer.drain(..self.used);

@@ -73,7 +73,8 @@ impl SnapshotReceiver {
         }
         let end = offset.saturating_add(data.len() as u64);
         if self.meta.body_bytes < end {
-            let text = format!("a chunk up to {end} of a body of {}", self.meta.body_bytes);
+            let text =
+                format!("a chunk ends at {end}, but the body has {} bytes", self.meta.body_bytes);
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
         for (number, step) in data.chunks(STEP_BYTES).enumerate() {
@@ -88,7 +89,7 @@ impl SnapshotReceiver {
 
     pub(super) fn finish(mut self) -> Result<(), ReceiveError> {
         if self.received < self.meta.body_bytes {
-            let text = format!("{} of {} bytes came", self.received, self.meta.body_bytes);
+            let text = format!("only {} of {} bytes arrived", self.received, self.meta.body_bytes);
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
         self.tmp.sync()?;
@@ -110,7 +111,7 @@ impl ReceiveError {
     /// No bytes of the snapshot `meta` were received. `other` is the snapshot that is being
     /// received instead.
     pub(super) fn not_received(meta: &SnapshotMeta, other: Option<LogPosition>) -> ReceiveError {
-        let instead = other.map_or(String::new(), |position| format!(", but some of {position}"));
+        let instead = other.map_or(String::new(), |position| format!(", only of {position}"));
         let text = format!("no bytes of snapshot {} were received{instead}", meta.position);
         ReceiveError::Refused(Malformed::new(text))
     }
@@ -126,9 +127,11 @@ impl fmt::Display for ReceiveError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ReceiveError::Gap { expected, found } => {
-                write!(f, "a chunk at offset {found}, but the next one belongs at {expected}")
+                write!(f, "a chunk at offset {found}, but the next expected offset is {expected}")
             }
-            ReceiveError::Refused(why) => write!(f, "the snapshot does not match its meta: {why}"),
+            ReceiveError::Refused(why) => {
+                write!(f, "the snapshot does not match its metadata: {why}")
+            }
             ReceiveError::Storage(error) => error.fmt(f),
         }
     }

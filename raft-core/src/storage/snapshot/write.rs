@@ -38,7 +38,7 @@ impl SnapshotStore {
         position: LogPosition,
         membership: &Membership,
     ) -> Result<SnapshotWriter, StorageError> {
-        assert!(membership.is_valid(), "a snapshot holds the membership in force: {membership}");
+        assert!(membership.is_valid(), "a snapshot needs a valid membership: {membership}");
         let meta = SnapshotMeta { position, membership: membership.clone(), ..Default::default() };
         let tmp = TemporaryFile::create(self, format!("{SNAPSHOT_DIR}/own.tmp"))?;
         // The header is written last, when the length and the digest of the body are known. The
@@ -137,7 +137,7 @@ impl SealedSnapshot {
     ///
     /// When not everything was read back.
     pub fn publish(mut self) -> Result<SnapshotMeta, StorageError> {
-        assert!(self.is_checked, "a snapshot gets its name after it was read back");
+        assert!(self.is_checked, "a snapshot must be verified before it is published");
         let meta = self.reader.meta().clone();
         self.tmp.publish(meta.position)?;
         Ok(meta)
@@ -160,7 +160,7 @@ impl TemporaryFile {
         path: String,
     ) -> Result<TemporaryFile, StorageError> {
         let disk = snapshots.disk();
-        disk.remove_if_there(&path).map_err(disk.failed("remove", &path))?;
+        disk.remove_if_exists(&path).map_err(disk.failed("remove", &path))?;
         let file = disk.create(&path).map_err(disk.failed("create", &path))?;
         let snapshots = snapshots.clone();
         Ok(TemporaryFile { snapshots, path, file, unsynced: 0, published: false })

@@ -37,7 +37,7 @@ pub fn check_messages<T: Transport>(
     every_kind_arrives(&one, &two)?;
     ensure(
         lock(&one.0.down).is_empty() && lock(&two.0.down).is_empty(),
-        "a peer that runs is not reported as down",
+        "a running peer is not reported as down",
     )?;
     a_stuck_peer_delays_nothing_else(&one, &two)?;
 
@@ -95,7 +95,7 @@ fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
 }
 
 /// Blocks the thread that delivers appends to `two`, as a busy state machine would. Checks that
-/// `send` still run_with_timeout, heartbeats still arrive, and queues stay bounded.
+/// `send` still returns, heartbeats still arrive, and queues stay bounded.
 fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
     let command = Bytes::from(vec![7; 1 << 20]);
     let flood = 100..100 + FLOOD_APPENDS;
@@ -103,7 +103,7 @@ fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), 
     let first = message(99, append(&command));
     one.send_until("an append arrives", &first, || two.has_received(&first))?;
     let appends = flood.clone().map(|id| message(id, append(&command))).collect();
-    one.send("`send` returns while the receiver takes nothing", appends)?;
+    one.send("`send` returns while the receiver is blocked", appends)?;
     one.exchange(two, "heartbeats do not wait behind appends", &message(98, heartbeat()))?;
     two.0.is_held.store(false, Ordering::SeqCst);
     one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
@@ -151,7 +151,7 @@ impl Process {
         eventually(rule, || {
             if send_at <= Instant::now() {
                 sent = self
-                    .send("`send` returns at once, also within `receive`", vec![message.clone()]);
+                    .send("`send` returns at once, even inside `receive`", vec![message.clone()]);
                 send_at = Instant::now() + RESEND_AFTER;
             }
             sent.is_err() || is_done()

@@ -40,7 +40,7 @@ pub(super) fn check_requests<T: MemberTransport>(
     let slow = slow?;
     ensure(slow.is_err(), "a request without an answer is an error")?;
     ensure(meanwhile?, "a slow request does not delay others")?;
-    ensure(is_answered(b"later")?, "a late answer is not taken for that of the next request")?;
+    ensure(is_answered(b"later")?, "a late answer is not returned for the next request")?;
     let arrived = lock(&node.requests).clone();
     let is_first = |(at, request): (usize, &Bytes)| !arrived[..at].contains(request);
     ensure(arrived.iter().enumerate().all(is_first), "a request arrives at most once")?;

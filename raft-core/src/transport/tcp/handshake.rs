@@ -105,7 +105,7 @@ fn read_greeting(from: &mut DeadlineStream<'_>) -> io::Result<(Greeting, Purpose
     match purpose.filter(|_| greeting.starts_with(MAGIC)) {
         Some(purpose) => Ok((greeting, *purpose)),
         None => Err(io::Error::other(
-            "the other end is no TcpTransport of this version: check the address",
+            "the other end is not a TcpTransport of this version: check the address",
         )),
     }
 }
@@ -113,7 +113,7 @@ fn read_greeting(from: &mut DeadlineStream<'_>) -> io::Result<(Greeting, Purpose
 fn check_both_or_neither_have_secret(ours: &Greeting, theirs: &Greeting) -> io::Result<()> {
     match ours[MAGIC.len() + 1] == theirs[MAGIC.len() + 1] {
         true => Ok(()),
-        false => Err(io::Error::other("only one end has a secret: give all members the same")),
+        false => Err(io::Error::other("only one end has a secret: give all members the same one")),
     }
 }
 
@@ -142,7 +142,7 @@ mod proof {
         greetings: [&Greeting; 2],
     ) -> io::Result<()> {
         let refused =
-            || io::Error::other("the other end has another secret: give all members the same");
+            || io::Error::other("the other end has another secret: give all members the same one");
         let mut proof = [0; 32];
         from.read_exact(&mut proof).map_err(|error| match error.kind() {
             // The acceptor rejects a wrong proof by closing the connection.

@@ -41,8 +41,8 @@ pub(super) struct Listener {
 /// Starts the thread that accepts connections for this node.
 pub(super) fn start(shared: &Arc<Shared>, node: Arc<dyn Endpoint>) -> io::Result<()> {
     let socket = lock(&shared.listener.socket).take();
-    let socket =
-        socket.ok_or_else(|| io::Error::other("a transport serves one node: bind a new one"))?;
+    let socket = socket
+        .ok_or_else(|| io::Error::other("this transport was already used: bind a new one"))?;
     *lock(&shared.node) = Some(node);
     let for_thread = Arc::clone(shared);
     let thread = thread::Builder::new().name("tcp-accept".to_owned());
@@ -99,7 +99,7 @@ fn accept_all(shared: &Arc<Shared>, socket: &TcpListener) {
 fn start_reader(shared: &Arc<Shared>, number: u64, stream: TcpStream) -> io::Result<()> {
     let mut accepted = lock(&shared.listener.accepted);
     if CONNECTIONS_MAX <= accepted.len() {
-        return Err(io::Error::other(format!("{CONNECTIONS_MAX} are open already")));
+        return Err(io::Error::other(format!("{CONNECTIONS_MAX} connections are already open")));
     }
     let stream = Arc::new(stream);
     let (shared, for_thread) = (Arc::clone(shared), Arc::clone(&stream));
@@ -144,16 +144,16 @@ fn read_messages(
     stream.set_write_timeout(Some(shared.options.timeout))?;
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_BYTES]);
-    let (mut confirmed_at, mut is_large) = (Instant::now(), false);
+    let (mut last_pong_at, mut is_large) = (Instant::now(), false);
     loop {
         let read = match stream.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read?,
         };
         let Some(node) = shared.node().filter(|_| 0 < read) else { return Ok(()) };
-        if PING_INTERVAL / 2 <= confirmed_at.elapsed() {
+        if PING_INTERVAL / 2 <= last_pong_at.elapsed() {
             stream.write_all(&[0])?;
-            confirmed_at = Instant::now();
+            last_pong_at = Instant::now();
         }
         buffer.extend_from_slice(&chunk[..read]);
         is_large |= KEPT_BUFFER_BYTES_MAX < buffer.len();

@@ -198,7 +198,7 @@ impl TcpOptions {
         match &self.access {
             Access::Loopback if !local.ip().is_loopback() => {
                 return Err(format!(
-                    "everybody who reaches {local} would control the cluster: use \
+                    "anyone who can reach {local} would control the cluster: use \
                      TcpTransport::bind_with, and set `access` to Access::Secret (feature `secret`) \
                      or Access::TrustedNetwork"
                 ));
@@ -206,7 +206,7 @@ impl TcpOptions {
             #[cfg(feature = "secret")]
             Access::Secret(secret) if secret.len() < 16 => {
                 return Err(format!(
-                    "the secret has {} bytes: use at least 16 random ones",
+                    "the secret has {} bytes: use at least 16 random bytes",
                     secret.len()
                 ));
             }

@@ -124,7 +124,7 @@ fn read_record(from: &mut impl Read) -> io::Result<Bytes> {
 
 fn check_len(len: usize) -> io::Result<u32> {
     let too_long =
-        || io::Error::new(io::ErrorKind::InvalidData, format!("a record of {len} bytes"));
+        || io::Error::new(io::ErrorKind::InvalidData, format!("a record is too long: {len} bytes"));
     u32::try_from(len).ok().filter(|_| len <= FRAME_BYTES_MAX).ok_or_else(too_long)
 }
 

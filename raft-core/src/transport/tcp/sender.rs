@@ -3,8 +3,8 @@
 //! `IDLE_MAX` without messages.
 //!
 //! TCP may take minutes to notice that a peer is gone, and just as long to resume after an
-//! interruption. So the sender pings, the receiver confirms that bytes arrive, and a connection
-//! without confirmations is replaced.
+//! interruption. So the sender pings, the receiver confirms with a pong that bytes arrive, and a
+//! connection without pongs is replaced.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -49,7 +49,7 @@ struct Connection {
     stream: TcpStream,
     address: String,
     checked_at: Instant,
-    confirmed_at: Instant,
+    last_pong_at: Instant,
 }
 
 /// Queues the messages. Those that do not fit, and those to unknown nodes, are dropped.
@@ -181,7 +181,7 @@ impl Sender {
         let stream = handshake::open(&address, self.purpose, &options.access, options.timeout)
             .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
         stream.set_write_timeout(Some(PING_INTERVAL))?;
-        Ok(Connection { stream, address, checked_at: Instant::now(), confirmed_at: Instant::now() })
+        Ok(Connection { stream, address, checked_at: Instant::now(), last_pong_at: Instant::now() })
     }
 
     /// Fails if the peer has moved, has closed the connection, or has stopped confirming that bytes
@@ -196,12 +196,12 @@ impl Sender {
         connection.stream.set_nonblocking(false)?;
         match confirmations {
             Ok(0) => return Err(io::Error::other("it has closed the connection")),
-            Ok(_) => connection.confirmed_at = connection.checked_at,
+            Ok(_) => connection.last_pong_at = connection.checked_at,
             Err(error) if has_timed_out(&error) => {}
             Err(error) => return Err(error),
         }
         match self.shared.options.timeout {
-            timeout if connection.confirmed_at.elapsed() < timeout => Ok(()),
+            timeout if connection.last_pong_at.elapsed() < timeout => Ok(()),
             timeout => Err(io::Error::other(format!("it was silent for {timeout:?}"))),
         }
     }

@@ -26,7 +26,7 @@ use super::node::{Hold, Job, Node};
 use super::print;
 use super::safety::SafetyChecker;
 use super::storage::Model;
-use super::wire::{Flight, Pattern, through_the_codec};
+use super::wire::{InTransit, Pattern, codec_round_trip};
 
 /// If messages are still exchanged after this many rounds without time passing, the test fails.
 const ROUNDS_MAX: usize = 5000;
@@ -36,7 +36,7 @@ pub struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
     /// Messages in transit, in the order in which they were sent.
-    pub wire: Vec<Flight>,
+    pub wire: Vec<InTransit>,
     /// Links that lose all messages, as (from, to).
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Patterns of messages that `settle` and `run` do not deliver.
@@ -230,8 +230,8 @@ impl Cluster {
             }
             if !lost {
                 self.messages_sent += 1;
-                let message = through_the_codec(&message);
-                self.wire.push(Flight { number: self.messages_sent, message });
+                let message = codec_round_trip(&message);
+                self.wire.push(InTransit { number: self.messages_sent, message });
             }
         }
     }
@@ -351,7 +351,7 @@ impl Cluster {
     /// Delivers messages, runs jobs and syncs disks until there is nothing left to do at this time.
     pub fn settle(&mut self) {
         for _ in 0..ROUNDS_MAX {
-            if !self.round() {
+            if !self.run_round() {
                 return;
             }
         }
@@ -360,13 +360,14 @@ impl Cluster {
 
     /// Runs all nodes once, and delivers all messages that are not held. Returns whether anything
     /// happened.
-    fn round(&mut self) -> bool {
+    fn run_round(&mut self) -> bool {
         let mut progress = false;
         for id in self.ids() {
             progress |= self.run_pending(id);
             progress |= self.apply_next(id);
         }
-        let free = |flight: &&Flight| !self.held.iter().any(|held| held.matches(&flight.message));
+        let free =
+            |flight: &&InTransit| !self.held.iter().any(|held| held.matches(&flight.message));
         let numbers: Vec<u64> = self.wire.iter().filter(free).map(|f| f.number).collect();
         for number in numbers {
             if let Some(message) = self.take(number) {

@@ -85,7 +85,8 @@ impl SafetyChecker {
         let known = self.chain.entry(entry.position).or_insert_with(|| link.clone());
         assert!(
             *known == link,
-            "Log Matching: {node} holds {entry} after {prev} as {:?}, elsewhere it follows {} as {:?}",
+            "Log Matching: on {node}, {entry} follows {prev} with payload {:?}; elsewhere it \
+             follows {} with payload {:?}",
             entry.payload,
             known.0,
             known.1

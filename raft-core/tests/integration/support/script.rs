@@ -141,7 +141,7 @@ impl Story {
     /// Runs commands and returns the new lines of the transcript.
     pub fn run(&mut self, commands: &str) -> String {
         for line in commands.lines() {
-            self.line(line);
+            self.run_line(line);
         }
         self.cluster.transcript.drain(..).fold(String::new(), |mut text, line| {
             let _ = writeln!(text, "{line}");
@@ -150,11 +150,11 @@ impl Story {
     }
 
     /// Runs one command. In `immediate` mode, then runs all jobs and syncs that are not held.
-    fn line(&mut self, line: &str) {
+    fn run_line(&mut self, line: &str) {
         let line = line.split('#').next().unwrap_or_default().trim();
         let words: Vec<&str> = line.split_whitespace().collect();
         let Some((command, args)) = words.split_first() else { return };
-        self.command(command, args);
+        self.run_command(command, args);
         if !self.immediate {
             return;
         }
@@ -172,12 +172,12 @@ impl Story {
         panic!("{id} still has work after 1000 rounds without time passing");
     }
 
-    fn command(&mut self, command: &str, args: &[&str]) {
+    fn run_command(&mut self, command: &str, args: &[&str]) {
         match command {
             "cluster" => self.create_cluster(number(args[0])),
             "voters" => self.membership = membership(&words_with(command, args)),
             "node" => self.create_node(args),
-            "config" => args.iter().for_each(|arg| self.config(arg)),
+            "config" => args.iter().for_each(|arg| self.set_config(arg)),
             "campaign" => self.campaign(id(args[0])),
             "lead" => self.lead(id(args[0])),
             "put" => self.put(id(args[0]), &args[1..]),
@@ -329,7 +329,7 @@ impl Story {
         snapshot(position, &membership, &app.pieces())
     }
 
-    fn config(&mut self, setting: &str) {
+    fn set_config(&mut self, setting: &str) {
         let (name, value) = setting.split_once('=').expect("config NAME=VALUE");
         let config = &mut self.cluster.config;
         match name {
@@ -468,7 +468,7 @@ impl Story {
                 others.flat_map(|other| [(id(one), other), (other, id(one))]).collect()
             }
             [a, b] => vec![(id(a), id(b)), (id(b), id(a))],
-            _ => panic!("cut 1->2 | cut 1 2 | cut 1"),
+            _ => panic!("usage: cut 1->2 | cut 1 2 | cut 1"),
         };
         self.cluster.cut.extend(links);
         let Cluster { wire, cut, .. } = &mut self.cluster;
@@ -501,7 +501,7 @@ impl Story {
         match what {
             "heartbeats" => self.cluster.shows_heartbeats = true,
             "writes" => self.cluster.shows_writes = true,
-            _ => panic!("show heartbeats | writes"),
+            _ => panic!("usage: show heartbeats | writes"),
         }
     }
 

@@ -67,7 +67,7 @@ impl Model {
             let (SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta)) = operation else {
                 continue;
             };
-            if damaged.contains(&meta.position) || meta.position.index <= self.covered() {
+            if damaged.contains(&meta.position) || meta.position.index <= self.snapshot_index() {
                 continue;
             }
             if self.entry(meta.position.index).is_none_or(|entry| entry.position != meta.position) {
@@ -92,7 +92,7 @@ impl Model {
     }
 
     /// The index of the last entry in the newest snapshot; 0 if there is no snapshot.
-    fn covered(&self) -> Index {
+    fn snapshot_index(&self) -> Index {
         self.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.position.index)
     }
 
@@ -103,7 +103,7 @@ impl Model {
 
     /// Whether this index is covered by a snapshot.
     pub fn covers(&self, index: Index) -> bool {
-        index <= self.start() || index <= self.covered()
+        index <= self.start() || index <= self.snapshot_index()
     }
 
     /// Whether the disk has this entry, or a snapshot that covers it.
@@ -122,7 +122,7 @@ impl Model {
             let (found, expected) = (position(&recovered.snapshot), position(&self.snapshot));
             return Err(format!("found snapshot {found:?}, not {expected:?}"));
         }
-        let (start, snapshot) = (recovered.log_start.index, self.covered());
+        let (start, snapshot) = (recovered.log_start.index, self.snapshot_index());
         if snapshot < start {
             return Err(format!("entries are missing between snapshot {snapshot} and {start}"));
         }

@@ -7,7 +7,7 @@ use raft_core::types::{ClusterId, NodeId};
 
 /// Encodes and decodes a message, as on the way to another node. Every message that the consensus
 /// core sends must survive the round trip unchanged.
-pub fn through_the_codec(message: &Message) -> Message {
+pub fn codec_round_trip(message: &Message) -> Message {
     let mut frame = BytesMut::new();
     encode_frame(ClusterId(7), message, &mut frame);
     let decoded = FrameDecoder::new(FRAME_BYTES_MAX).decode(&mut frame);
@@ -19,7 +19,7 @@ pub fn through_the_codec(message: &Message) -> Message {
 
 /// A message in transit.
 #[derive(Clone)]
-pub struct Flight {
+pub struct InTransit {
     /// 1, 2, 3 ... in the order in which the messages were sent.
     pub number: u64,
     pub message: Message,

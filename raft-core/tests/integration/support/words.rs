@@ -85,7 +85,7 @@ pub fn hold(what: &str) -> Hold {
         "chunks" => Hold::Chunks,
         "restore" => Hold::Restore,
         "snapshot" => Hold::Snapshot,
-        _ => panic!("this cannot be held: {what}"),
+        _ => panic!("unknown kind of work to hold: {what}"),
     }
 }
 

@@ -77,7 +77,7 @@ pub fn open(disk: &SimulatedDisk) -> Result<(Storage, Recovered), StorageError> 
 }
 
 /// A disk with the log of a node that has just formed a cluster.
-pub fn formed() -> SimulatedDisk {
+pub fn formed_disk() -> SimulatedDisk {
     let disk = SimulatedDisk::default();
     create(&disk).expect("a new disk");
     disk
@@ -101,7 +101,7 @@ pub fn leader_snapshot(position: LogPosition) -> (SnapshotMeta, Bytes) {
     )
 }
 
-/// The expected state of [`formed`].
+/// The expected state of [`formed_disk`].
 pub fn formed_model() -> Model {
     Model::new(term(1), vec![first_entry()])
 }
@@ -143,13 +143,13 @@ impl Run {
             unacknowledged: None,
             error: None,
         };
-        if let Err(error) = run.steps(steps) {
+        if let Err(error) = run.run_steps(steps) {
             run.error = Some(error);
         }
         run
     }
 
-    fn steps(&mut self, steps: &[Step]) -> Result<(), StorageError> {
+    fn run_steps(&mut self, steps: &[Step]) -> Result<(), StorageError> {
         let (mut storage, recovered) = open(&self.disk)?;
         self.acknowledged.compare(&recovered).expect("the node is formed");
         for step in steps {

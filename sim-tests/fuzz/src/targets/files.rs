@@ -45,7 +45,7 @@ fn load_meta(file: &[u8]) -> bool {
     disk.put(META, file);
     let disk = disk.handle();
     let Ok(Some(meta)) = Meta::load(&*disk) else { return false };
-    assert!((1..=NAME_BYTES_MAX).contains(&meta.name.len()), "a name of {}", meta.name.len());
+    assert!((1..=NAME_BYTES_MAX).contains(&meta.name.len()), "name length {}", meta.name.len());
     meta.store(&*disk).expect("the disk works");
     assert_eq!(Meta::load(&*disk).expect("the disk works"), Some(meta));
     true
@@ -160,7 +160,7 @@ fn record_kind(byte: u8) -> Option<RecordKind> {
         1 => RecordKind::HardState,
         2 => RecordKind::Entry,
         3 => RecordKind::Truncate,
-        4 => RecordKind::Mark,
+        4 => RecordKind::SnapshotMark,
         5 => RecordKind::Close,
         6 => RecordKind::State,
         _ => return None,

@@ -90,7 +90,7 @@ pub fn commands(input: &[u8]) -> bool {
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
     match &command {
         LogCommand::Once { command, .. } => {
-            let inner = encoded(command).expect("only these commands can have a retry key");
+            let inner = try_encode(command).expect("only these commands can have a retry key");
             assert!(bytes.ends_with(&inner), "{command:?} has another encoding: {inner:?}");
         }
         LogCommand::Move(step) => {
@@ -100,7 +100,7 @@ pub fn commands(input: &[u8]) -> bool {
                 check_snapshot(&store);
             }
         }
-        command => assert_eq!(encoded(command).unwrap_or(bytes.clone()), bytes, "{command:?}"),
+        command => assert_eq!(try_encode(command).unwrap_or(bytes.clone()), bytes, "{command:?}"),
     }
     static STORE: LazyLock<Store> = LazyLock::new(|| sample_store().view());
     let apply = || {
@@ -112,7 +112,7 @@ pub fn commands(input: &[u8]) -> bool {
 }
 
 /// Encodes a command. Returns `None` for commands that only `kv-service` itself encodes.
-fn encoded(command: &LogCommand) -> Option<Bytes> {
+fn try_encode(command: &LogCommand) -> Option<Bytes> {
     match command {
         LogCommand::Transaction(command, _) => Some(command.encode()),
         LogCommand::SetMap(command) => Some(command.encode()),

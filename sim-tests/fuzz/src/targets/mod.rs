@@ -59,6 +59,10 @@ pub fn run(target: Target, input: &[u8]) -> bool {
     let region = Region::new(MEMORY);
     let is_valid = target(input);
     let bytes = region.change().bytes_allocated;
-    assert!(bytes <= ALLOCATED_BYTES_MAX, "{bytes} bytes of memory for {} of input", input.len());
+    assert!(
+        bytes <= ALLOCATED_BYTES_MAX,
+        "allocated {bytes} bytes for {} input bytes",
+        input.len()
+    );
     is_valid
 }

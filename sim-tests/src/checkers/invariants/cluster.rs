@@ -34,7 +34,7 @@ const STEPS_PER_BOUNDS_CHECK: u64 = 64;
 
 /// A replica has to ignore a message whose term exceeds the highest term in its cluster by more
 /// than this, because no cluster ever goes through so many elections.
-pub const TERM_JUMP: u64 = 1 << 32;
+pub const TERM_JUMP_MAX: u64 = 1 << 32;
 
 /// How many chunks of one snapshot may be unsynced on a disk. The leader sends a chunk when the
 /// previous chunk is synced, but a delayed duplicate of an earlier chunk may arrive too.
@@ -45,7 +45,7 @@ const FILES_MAX: usize = 2_048;
 
 /// A snapshot that is due has to begin within this time. The limit allows for the ten seconds that
 /// the core waits after a failed snapshot.
-const SNAPSHOT_BEGINS_WITHIN: Duration = Duration::from_secs(15);
+const SNAPSHOT_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The rules for one cluster, and the state that they need.
 pub struct ClusterRules<A: App> {
@@ -112,7 +112,7 @@ struct ProcessRecord {
     /// message. Set only while the replica processes an out-of-order message from the leader.
     contact_before_late_message: Option<Option<Time>>,
     /// Since when a snapshot has been due without having begun.
-    snapshot_due: Option<Time>,
+    snapshot_due_since: Option<Time>,
     is_writing_snapshot: bool,
 }
 
@@ -201,28 +201,28 @@ impl<A: App> ClusterRules<A> {
                 }
                 match (recovered, replica) {
                     (Some(recovered), Some(replica)) => {
-                        self.started(machine, *node, recovered, replica.raft())
+                        self.on_started(machine, *node, recovered, replica.raft())
                     }
                     _ => Ok(()),
                 }
             }
-            (MachineEvent::ClusterFormed(cluster), _) => self.formed(*cluster, view),
+            (MachineEvent::ClusterFormed(cluster), _) => self.on_cluster_formed(*cluster, view),
             (MachineEvent::Crashed, _) => {
-                self.process_ended(machine);
+                self.on_process_ended(machine);
                 Ok(())
             }
             (MachineEvent::Exited(exit), _) => {
                 let has_wrong_file = view.disk(machine).wrong_file().is_some();
-                let result = self.exited(machine, exit, has_wrong_file);
+                let result = self.check_exit(machine, exit, has_wrong_file);
                 // `Locked` ends a second process on the same directory; the first keeps running.
                 if !matches!(exit, Exit::Locked) {
-                    self.process_ended(machine);
+                    self.on_process_ended(machine);
                 }
                 result
             }
             (MachineEvent::Paused | MachineEvent::Resumed, _) => {
                 if let Some(process) = &mut self.processes[machine] {
-                    process.snapshot_due = None;
+                    process.snapshot_due_since = None;
                 }
                 Ok(())
             }
@@ -238,10 +238,10 @@ impl<A: App> ClusterRules<A> {
                         process.last_heartbeat_reply_at = now;
                     }
                 }
-                self.delivered(machine, message, replica.raft(), replica.pending())
+                self.before_message(machine, message, replica.raft(), replica.pending())
             }
             (MachineEvent::Received, Some(replica)) => {
-                self.received(machine, replica.raft(), replica.pending())
+                self.after_message(machine, replica.raft(), replica.pending())
             }
             (MachineEvent::Stepped, Some(replica)) => {
                 self.check_proposals(
@@ -250,24 +250,24 @@ impl<A: App> ClusterRules<A> {
                     replica.applied(),
                     replica.pending().0,
                 )?;
-                self.stepped(now, machine, replica.raft(), view)?;
+                self.after_step(now, machine, replica.raft(), view)?;
                 self.check_bounds(now, machine, replica.raft(), view)
             }
             (MachineEvent::WriteIssued(write), Some(replica)) => {
-                self.write_issued(machine, write, replica.raft())
+                self.on_write_issued(machine, write, replica.raft())
             }
             (MachineEvent::Persisted(writes), _) => {
                 let disk = self.disks.entry(self.nodes[machine]).or_default();
-                writes.iter().for_each(|write| disk.persisted(write));
+                writes.iter().for_each(|write| disk.record_persisted(write));
                 Ok(())
             }
             (MachineEvent::Sent(message), _) => {
                 self.check_request(now, machine, message, view)?;
-                self.sent(machine, message, view)
+                self.check_acknowledgement(machine, message, view)
             }
             (MachineEvent::Applied { at, command, replies_digest, state_digest }, _) => {
                 self.ledger.check_committed(*at)?;
-                self.states.applied(machine, *at, command, *replies_digest, *state_digest)
+                self.states.on_applied(machine, *at, command, *replies_digest, *state_digest)
             }
             (MachineEvent::SnapshotBegun(position), Some(replica)) => {
                 self.note_snapshot(machine, SnapshotWriting::Begun);
@@ -286,28 +286,28 @@ impl<A: App> ClusterRules<A> {
             }
             (MachineEvent::Restored { meta, state_digest }, _) => {
                 self.ledger.check_committed(meta.position)?;
-                self.states.restored(machine, meta.position, *state_digest)
+                self.states.on_restored(machine, meta.position, *state_digest)
             }
             _ => Ok(()),
         }
     }
 
-    fn process_ended(&mut self, machine: Machine) {
+    fn on_process_ended(&mut self, machine: Machine) {
         self.processes[machine] = None;
         let node = self.nodes[machine];
         for process in self.processes.iter_mut().flatten() {
             if let Some(transfer) = process.transfers.get_mut(&node) {
-                transfer.receiver_ended();
+                transfer.on_receiver_exit();
             }
         }
     }
 
     /// Checks I12 (no stale reads) for an operation that was answered from the state at `index`.
-    pub(super) fn answered(&mut self, op: OpId, index: Index) -> CheckResult {
+    pub(super) fn check_answer(&mut self, op: OpId, index: Index) -> CheckResult {
         if self.was_destroyed {
             return Ok(());
         }
-        self.freshness.answered(op, index, self.ledger.committed())
+        self.freshness.check_answer(op, index, self.ledger.committed())
     }
 
     /// Remembers which disks the plan damages, and which it makes fail.
@@ -336,7 +336,7 @@ impl<A: App> ClusterRules<A> {
     }
 
     /// I7 and I14: checks that a starting process has recovered everything that was durable.
-    fn started(
+    fn on_started(
         &mut self,
         machine: Machine,
         node: NodeId,
@@ -353,8 +353,8 @@ impl<A: App> ClusterRules<A> {
         disk.issued = positions.clone();
         disk.unsynced_chunks.clear();
         disk.request_ids.push((u64::MAX, 0));
-        disk.durable = Durable::recovered(recovered, positions);
-        self.states.started(machine);
+        disk.durable = Durable::from_recovered(recovered, positions);
+        self.states.on_started(machine);
         self.term = self.term.max(raft.term());
         self.processes[machine] = Some(ProcessRecord {
             raft: RaftState::of(raft),
@@ -368,14 +368,14 @@ impl<A: App> ClusterRules<A> {
             answered_rounds: BTreeMap::new(),
             newest_from_leader: (Term(0), 0),
             contact_before_late_message: None,
-            snapshot_due: None,
+            snapshot_due_since: None,
             is_writing_snapshot: false,
         });
         Ok(())
     }
 
     /// I21: all nodes form and join one cluster.
-    fn formed(&mut self, cluster: ClusterId, view: &dyn View<A>) -> CheckResult {
+    fn on_cluster_formed(&mut self, cluster: ClusterId, view: &dyn View<A>) -> CheckResult {
         let result = process::check_formation(self.id, cluster);
         self.id = self.id.or(Some(cluster));
         if result.is_err() && !view.plan().recoverable {
@@ -385,7 +385,7 @@ impl<A: App> ClusterRules<A> {
         result
     }
 
-    fn exited(&self, machine: Machine, exit: &Exit, has_wrong_file: bool) -> CheckResult {
+    fn check_exit(&self, machine: Machine, exit: &Exit, has_wrong_file: bool) -> CheckResult {
         let injected = InjectedFaults {
             damaged: self.damaged.contains(machine),
             disk_fails: self.failing.contains(machine),
@@ -397,13 +397,13 @@ impl<A: App> ClusterRules<A> {
     fn note_snapshot(&mut self, machine: Machine, writing: SnapshotWriting) {
         if let Some(process) = &mut self.processes[machine] {
             process.is_writing_snapshot = writing == SnapshotWriting::Begun;
-            process.snapshot_due = None;
+            process.snapshot_due_since = None;
         }
     }
 
     /// Called before the replica processes a message. Checks that the cluster has reached the
-    /// message's term (I17). If the message must be ignored, saves the state for `received`.
-    fn delivered(
+    /// message's term (I17). If the message must be ignored, saves the state for `after_message`.
+    fn before_message(
         &mut self,
         machine: Machine,
         message: &Message,
@@ -411,7 +411,7 @@ impl<A: App> ClusterRules<A> {
         pending: (usize, usize),
     ) -> CheckResult {
         let Message { from, term, id, body, .. } = message;
-        let is_absurd = self.term.0 + TERM_JUMP < term.0;
+        let is_absurd = self.term.0 + TERM_JUMP_MAX < term.0;
         if !is_absurd {
             process::check_known_term(machine, *term, self.term)?;
         }
@@ -444,13 +444,18 @@ impl<A: App> ClusterRules<A> {
 
     /// Called after the replica has processed a message. If the message had to be ignored, checks
     /// that it has changed nothing (I17).
-    fn received(&mut self, machine: Machine, raft: &Raft, pending: (usize, usize)) -> CheckResult {
+    fn after_message(
+        &mut self,
+        machine: Machine,
+        raft: &Raft,
+        pending: (usize, usize),
+    ) -> CheckResult {
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if let Some(before) = process.contact_before_late_message.take() {
             // An out-of-order message may be minutes old, so it does not show that the leader is
             // alive.
             ensure(raft.contact() <= before, Rule::I17, || {
-                format!("{machine} takes a late message of its leader for a sign of life")
+                format!("{machine} counts an out-of-order message as contact with its leader")
             })?;
         }
         let Some(message) = process.ignored_message.take() else { return Ok(()) };
@@ -474,7 +479,8 @@ impl<A: App> ClusterRules<A> {
             && raft.log().term_at(applied).is_some_and(|term| process.last_term_led < term);
         ensure(!has_stuck_proposals, Rule::I23, || {
             format!(
-                "{machine} has {proposals} open proposals of {} and applied {applied}",
+                "{machine} still has {proposals} unanswered proposals of term {} after applying \
+                 entry {applied}",
                 process.last_term_led
             )
         })
@@ -497,7 +503,7 @@ impl<A: App> ClusterRules<A> {
             Body::InstallSnapshot { meta, offset, .. } => {
                 let pause = view.plan().settings.election_timeout_min * 4 / 5;
                 let transfer = process.transfers.entry(message.to).or_default();
-                transfer.sent(now, pause, meta, *offset);
+                transfer.record_chunk(now, pause, meta, *offset);
                 return transfer.check(machine);
             }
             _ => {}
@@ -506,7 +512,7 @@ impl<A: App> ClusterRules<A> {
     }
 
     /// Checks the rules about terms, logs and commits after a step of the replica.
-    fn stepped(
+    fn after_step(
         &mut self,
         time: Time,
         machine: Machine,
@@ -590,7 +596,7 @@ impl<A: App> ClusterRules<A> {
         if !self.steps.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
             return Ok(());
         }
-        let check = |quantity, value, most| process::check_bound(machine, quantity, value, most);
+        let check = |quantity, value, limit| process::check_bound(machine, quantity, value, limit);
         let settings = &view.plan().settings_of(machine);
         // Allow a full inbox of messages, plus the same number of requests and of writes.
         let inputs_max = 3 * InboxLimits::default().messages_max;
@@ -603,8 +609,8 @@ impl<A: App> ClusterRules<A> {
         if !self.damaged.contains(machine) {
             check("bytes in files", bytes, retained.disk_bytes_max(settings))?;
             if let Some(storage) = view.storage(machine) {
-                let most = retained.segment_bytes_max(settings);
-                check("bytes in log segments", storage.wal_bytes, most)?;
+                let limit = retained.segment_bytes_max(settings);
+                check("bytes in log segments", storage.wal_bytes, limit)?;
             }
         }
         let log = raft.log();
@@ -617,12 +623,11 @@ impl<A: App> ClusterRules<A> {
             let is_due = !process.is_writing_snapshot
                 && raft.snapshot_due().is_some()
                 && !raft.status().removed;
-            process.snapshot_due = if is_due { process.snapshot_due.or(Some(now)) } else { None };
+            process.snapshot_due_since =
+                if is_due { process.snapshot_due_since.or(Some(now)) } else { None };
             let is_late =
-                process.snapshot_due.is_some_and(|since| since + SNAPSHOT_BEGINS_WITHIN < now);
-            ensure(!is_late, Rule::I19, || {
-                format!("{machine} does not begin a snapshot that is due")
-            })?;
+                process.snapshot_due_since.is_some_and(|since| since + SNAPSHOT_DELAY_MAX < now);
+            ensure(!is_late, Rule::I19, || format!("{machine} has not begun an overdue snapshot"))?;
         }
         if raft.role_name() == RoleName::Leader {
             // One append may exceed `inflight_bytes_max`, and one entry may exceed
@@ -631,9 +636,9 @@ impl<A: App> ClusterRules<A> {
             let Plan { settings: common, other_limits, .. } = view.plan();
             let other = other_limits.as_ref().map_or(0, |limits| limits.entry_bytes_max);
             let window = settings.inflight_bytes_max + settings.append_bytes_max;
-            let most = window + 2 * (common.entry_bytes_max.max(other) + 1024);
+            let limit = window + 2 * (common.entry_bytes_max.max(other) + 1024);
             for peer in raft.status().peers {
-                check("bytes in flight to a follower", peer.inflight_bytes, most)?;
+                check("bytes in flight to a follower", peer.inflight_bytes, limit)?;
             }
         }
         Ok(())
@@ -641,7 +646,7 @@ impl<A: App> ClusterRules<A> {
 
     /// Checks a write that was handed to the disk: a leader only appends (I2), logs match (I3), and
     /// snapshots contain only committed entries (I4).
-    fn write_issued(&mut self, machine: Machine, write: &Write, raft: &Raft) -> CheckResult {
+    fn on_write_issued(&mut self, machine: Machine, write: &Write, raft: &Raft) -> CheckResult {
         let node = self.nodes[machine];
         let disk = self.disks.entry(node).or_default();
         if let Some(from) = write.truncate_from {
@@ -652,9 +657,9 @@ impl<A: App> ClusterRules<A> {
         disk.retained.add_write(write);
         disk.unsynced_chunks.extend(snapshots::chunk_positions(write));
         if let Some(newest) = disk.unsynced_chunks.last() {
-            let pieces = disk.unsynced_chunks.iter().filter(|it| *it == newest).count() as u64;
-            let most = UNSYNCED_CHUNKS_MAX;
-            process::check_bound(machine, "unsynced pieces of a snapshot", pieces, most)?;
+            let chunks = disk.unsynced_chunks.iter().filter(|it| *it == newest).count() as u64;
+            let limit = UNSYNCED_CHUNKS_MAX;
+            process::check_bound(machine, "unsynced snapshot chunks", chunks, limit)?;
         }
         for entry in &write.entries {
             self.ledger.append(node, &disk.issued, entry)?;
@@ -672,7 +677,12 @@ impl<A: App> ClusterRules<A> {
     }
 
     /// I9: a message acknowledges only entries that are durable and that the leader holds too.
-    fn sent(&mut self, machine: Machine, message: &Message, view: &dyn View<A>) -> CheckResult {
+    fn check_acknowledgement(
+        &mut self,
+        machine: Machine,
+        message: &Message,
+        view: &dyn View<A>,
+    ) -> CheckResult {
         let node = self.nodes[machine];
         let disk = self.disks.entry(node).or_default();
         if !message.body.is_reply() {
@@ -720,7 +730,7 @@ impl DiskRecord {
         })
     }
 
-    fn persisted(&mut self, write: &Write) {
+    fn record_persisted(&mut self, write: &Write) {
         self.durable.persist(write);
         self.unsynced_chunks.drain(..snapshots::chunk_positions(write).count());
         for operation in &write.snapshots {
@@ -758,14 +768,14 @@ mod tests {
         let (one, other) = (Machine(0), Machine(1));
         let exit = Exit::Storage("no space left on the disk".to_owned());
         let mut rules = ClusterRules::<Kv>::default();
-        assert!(rules.exited(one, &exit, false).is_err());
+        assert!(rules.check_exit(one, &exit, false).is_err());
         let fault = Fault::FullDisk {
             target: Target::Leader,
             room_for: None,
             lasts: Duration::from_secs(1),
         };
         rules.note_disk_fault(&fault, Some(one));
-        assert!(rules.exited(one, &exit, false).is_ok());
-        assert!(rules.exited(other, &exit, false).is_err());
+        assert!(rules.check_exit(one, &exit, false).is_ok());
+        assert!(rules.check_exit(other, &exit, false).is_err());
     }
 }

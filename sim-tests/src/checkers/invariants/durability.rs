@@ -23,7 +23,7 @@ pub struct Durable {
 
 impl Durable {
     /// The state of the disk right after a process has started and read `recovered` from it.
-    pub fn recovered(recovered: &Recovered, log: LogPositions) -> Durable {
+    pub fn from_recovered(recovered: &Recovered, log: LogPositions) -> Durable {
         Durable { hard_state: recovered.hard_state, log, installing: None }
     }
 
@@ -66,7 +66,9 @@ impl Durable {
             || found.log_start == last;
         ensure(covered, Rule::I14, || {
             let end = found.entries.last().map_or(found.log_start, |entry| entry.position);
-            format!("{node} had synced {last} and finds {end}, snapshot {snapshot}")
+            format!(
+                "{node} had synced {last}, but recovered only up to {end} (snapshot {snapshot})"
+            )
         })
     }
 }
@@ -88,7 +90,7 @@ pub fn check_second_recovery(node: NodeId, first: &Recovered, second: &Recovered
             format!("{:?}, {}..{}, snapshot {snapshot}", it.hard_state, it.log_start, end(it))
         };
         format!(
-            "{node} finds {} and, after a second recovery, {}",
+            "{node} recovered {} the first time, but {} the second time",
             describe(first),
             describe(second)
         )

@@ -25,13 +25,13 @@ impl Freshness {
 
     /// Checks an operation that was answered from the state at `index`: that state must be recent
     /// enough, and not beyond the cluster's commit index `committed`.
-    pub fn answered(&mut self, op: OpId, index: Index, committed: Index) -> CheckResult {
+    pub fn check_answer(&mut self, op: OpId, index: Index, committed: Index) -> CheckResult {
         let index_min = self.index_min.get(op.0 as usize).copied().unwrap_or_default();
         ensure(index_min <= index, Rule::I12, || {
             format!("{op} read at {index}; {index_min} had been acknowledged before it began")
         })?;
         ensure(index <= committed, Rule::I12, || {
-            format!("{op} was answered from {index}; only {committed} is committed")
+            format!("{op} was answered from index {index}, but the commit index is {committed}")
         })?;
         self.highest_answered = self.highest_answered.max(index);
         Ok(())
@@ -47,18 +47,18 @@ mod tests {
         let mut freshness = Freshness::default();
         freshness.begin(OpId(0), false);
         freshness.begin(OpId(1), true);
-        assert!(freshness.answered(OpId(0), Index(7), Index(7)).is_ok());
+        assert!(freshness.check_answer(OpId(0), Index(7), Index(7)).is_ok());
         freshness.begin(OpId(2), true);
         freshness.begin(OpId(3), false);
-        assert!(freshness.answered(OpId(1), Index(4), Index(7)).is_ok());
-        assert!(freshness.answered(OpId(3), Index(4), Index(7)).is_ok());
+        assert!(freshness.check_answer(OpId(1), Index(4), Index(7)).is_ok());
+        assert!(freshness.check_answer(OpId(3), Index(4), Index(7)).is_ok());
         assert_eq!(
-            freshness.answered(OpId(2), Index(6), Index(7)).expect_err("stale").rule,
+            freshness.check_answer(OpId(2), Index(6), Index(7)).expect_err("stale").rule,
             Rule::I12
         );
         freshness.begin(OpId(4), true);
         assert_eq!(
-            freshness.answered(OpId(4), Index(9), Index(8)).expect_err("early").rule,
+            freshness.check_answer(OpId(4), Index(9), Index(8)).expect_err("early").rule,
             Rule::I12
         );
     }

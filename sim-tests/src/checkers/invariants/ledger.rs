@@ -58,11 +58,11 @@ impl Ledger {
         ensure(follows, Rule::I3, || format!("{node} appends {at} after {after}"))?;
         let payload_digest = digest(&entry.payload);
         let new = KnownEntry { term: at.term, term_before: after.term, payload_digest };
-        let place = at.index.0 as usize;
-        if self.entries.len() <= place {
-            self.entries.resize(place + 1, Vec::new());
+        let offset = at.index.0 as usize;
+        if self.entries.len() <= offset {
+            self.entries.resize(offset + 1, Vec::new());
         }
-        match self.entries[place].iter().find(|known| known.term == at.term) {
+        match self.entries[offset].iter().find(|known| known.term == at.term) {
             Some(known) => {
                 ensure(known.term_before == new.term_before, Rule::I3, || {
                     let before = at.index.prev();
@@ -74,7 +74,7 @@ impl Ledger {
                 })
             }
             None => {
-                self.entries[place].push(new);
+                self.entries[offset].push(new);
                 match &entry.payload {
                     Payload::Membership(membership) => self.check_membership(at, log, membership),
                     _ => Ok(()),
@@ -108,7 +108,7 @@ impl Ledger {
         ensure(self.committed.contains(&at.term), Rule::I10, || {
             format!("{at} changes the membership before its leader has committed anything")
         })?;
-        ensure(overlap(old, membership), Rule::I10, || {
+        ensure(quorums_overlap(old, membership), Rule::I10, || {
             format!("a quorum of {old} and one of {membership} may have no common node")
         })
     }
@@ -194,13 +194,13 @@ impl Ledger {
             let membership = memberships[0];
             let held: Vec<NodeId> =
                 membership.members().map(|it| it.0).filter(|it| holds(*it, at)).collect();
-            format!("{node} commits {at}, durable on {held:?} of {membership}")
+            format!("{node} commits {at}, which is durable only on {held:?} of {membership}")
         })
     }
 
     /// I4: the entry at this position, which is applied or in a snapshot, is the committed one.
     pub fn check_committed(&self, at: LogPosition) -> CheckResult {
-        let known = (at.index.0 as usize).checked_sub(1).map(|place| self.committed.get(place));
+        let known = (at.index.0 as usize).checked_sub(1).map(|offset| self.committed.get(offset));
         let is_committed = known.is_none_or(|known| known == Some(&at.term));
         ensure(is_committed, Rule::I4, || match known.flatten() {
             Some(term) => format!("{at} is applied, but {}@{term} is committed", at.index),
@@ -267,7 +267,7 @@ impl LogPositions {
 /// each. A majority of set `a` and a majority of set `b` must intersect if their sizes add up to
 /// more than the size of the union of `a` and `b`. It is enough if this holds for one old set and
 /// one new set.
-fn overlap(old: &Membership, new: &Membership) -> bool {
+fn quorums_overlap(old: &Membership, new: &Membership) -> bool {
     voter_sets(old).into_iter().any(|a| {
         voter_sets(new)
             .into_iter()
@@ -454,7 +454,7 @@ mod tests {
             let mut ledger = Ledger::default();
             ledger
                 .append(NodeId(1), &log_ending(0, 0), &change(1, 1, &[1, 2, 3]))
-                .expect("the first");
+                .expect("the first membership is valid");
             ledger
         };
         let mut early = begun();

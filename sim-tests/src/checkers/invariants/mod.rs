@@ -60,7 +60,7 @@ impl<A: App> Observer<A> for Invariants<A> {
                 Ok(())
             }
             TraceEvent::OpEnded { op, end: OpEnd::Answered { at, .. }, .. } => {
-                self.clusters[usize::from(at.cluster.0)].answered(*op, at.index)
+                self.clusters[usize::from(at.cluster.0)].check_answer(*op, at.index)
             }
             TraceEvent::Fault { fault, on, .. } => {
                 self.clusters.iter_mut().for_each(|it| it.note_disk_fault(fault, *on));

@@ -97,7 +97,8 @@ pub fn check_ignored(
 pub fn check_known_term(machine: Machine, term: Term, highest: Term) -> CheckResult {
     ensure(term <= highest, Rule::I17, || {
         format!(
-            "{machine} processes a message of term {term}, but this cluster has only reached {highest}"
+            "{machine} processes a message of term {term}, but this cluster has only reached \
+             term {highest}"
         )
     })
 }

@@ -34,7 +34,7 @@ pub struct Transfer {
 impl Transfer {
     /// Records that a chunk was sent. A resend after at least `pause` does not count as a repeat,
     /// because the chunk was probably lost.
-    pub fn sent(&mut self, now: Time, pause: Duration, meta: &SnapshotMeta, offset: u64) {
+    pub fn record_chunk(&mut self, now: Time, pause: Duration, meta: &SnapshotMeta, offset: u64) {
         if self.position != meta.position {
             *self = Transfer { position: meta.position, ..Transfer::default() };
         }
@@ -47,7 +47,7 @@ impl Transfer {
     }
 
     /// The process of the receiver has ended, so the last chunk may be lost.
-    pub fn receiver_ended(&mut self) {
+    pub fn on_receiver_exit(&mut self) {
         self.last = None;
     }
 
@@ -55,9 +55,7 @@ impl Transfer {
     pub fn check(&self, machine: Machine) -> CheckResult {
         let Transfer { position, chunks, repeats, .. } = self;
         ensure(*repeats <= REPEATS_MAX + chunks / 4, Rule::I22, || {
-            format!(
-                "{machine} sent {repeats} of {chunks} chunks of snapshot {position} again without a pause"
-            )
+            format!("{machine} resent {repeats} of {chunks} chunks of snapshot {position} too soon")
         })
     }
 }
@@ -121,7 +119,7 @@ mod tests {
         let (mut transfer, mut now) = (Transfer::default(), Time(0));
         for offset in offsets {
             now = now + Duration::from_millis(millis);
-            transfer.sent(now, Duration::from_millis(300), &meta, offset);
+            transfer.record_chunk(now, Duration::from_millis(300), &meta, offset);
         }
         transfer.check(Machine(0))
     }

@@ -40,7 +40,7 @@ struct AppliedRange {
 impl<A: App> Default for States<A> {
     fn default() -> States<A> {
         States {
-            reference: A::state(),
+            reference: A::empty_state(),
             reference_applied: Index::ZERO,
             state_digests: BTreeMap::new(),
             command_digests: Vec::new(),
@@ -52,13 +52,13 @@ impl<A: App> Default for States<A> {
 
 impl<A: App> States<A> {
     /// A process has started with an empty state.
-    pub fn started(&mut self, machine: Machine) {
+    pub fn on_started(&mut self, machine: Machine) {
         self.machines[machine] = AppliedRange::default();
     }
 
     /// A node has applied a command. `replies_digest` covers all its replies since the last
     /// restore.
-    pub fn applied(
+    pub fn on_applied(
         &mut self,
         machine: Machine,
         at: LogPosition,
@@ -96,7 +96,7 @@ impl<A: App> States<A> {
     }
 
     /// I14: a node has restored a snapshot, and has the state from which the snapshot was taken.
-    pub fn restored(&mut self, machine: Machine, at: LogPosition, digest: u64) -> CheckResult {
+    pub fn on_restored(&mut self, machine: Machine, at: LogPosition, digest: u64) -> CheckResult {
         self.machines[machine] = AppliedRange { restored: at.index, applied: at.index };
         let known = self.state_digests.get(&at.index);
         ensure(known.is_none_or(|known| *known == digest), Rule::I14, || {
@@ -151,11 +151,11 @@ mod tests {
     #[test]
     fn i5_replies_and_states_are_equal_at_equal_indexes() {
         let mut states = States::<Kv>::default();
-        assert!(states.applied(ONE, at(2), &command("a"), 7, None).is_ok());
-        assert!(states.applied(TWO, at(2), &command("a"), 7, None).is_ok());
-        assert_eq!(broken_rule(states.applied(ONE, at(2), &command("a"), 7, None)), Rule::I5);
-        assert!(states.applied(ONE, at(3), &command("b"), 8, None).is_ok());
-        assert_eq!(broken_rule(states.applied(TWO, at(3), &command("b"), 9, None)), Rule::I5);
+        assert!(states.on_applied(ONE, at(2), &command("a"), 7, None).is_ok());
+        assert!(states.on_applied(TWO, at(2), &command("a"), 7, None).is_ok());
+        assert_eq!(broken_rule(states.on_applied(ONE, at(2), &command("a"), 7, None)), Rule::I5);
+        assert!(states.on_applied(ONE, at(3), &command("b"), 8, None).is_ok());
+        assert_eq!(broken_rule(states.on_applied(TWO, at(3), &command("b"), 9, None)), Rule::I5);
         assert!(states.check_digest(Index(5), 1).is_ok());
         assert_eq!(broken_rule(states.check_digest(Index(5), 2)), Rule::I5);
     }
@@ -163,16 +163,16 @@ mod tests {
     #[test]
     fn i13_the_reference_agrees() {
         let mut states = States::<Kv>::default();
-        assert!(states.applied(ONE, at(2), &command("a"), 7, None).is_ok());
+        assert!(states.on_applied(ONE, at(2), &command("a"), 7, None).is_ok());
         // A different command at 2, and a command at 1, where the first node had none.
-        assert_eq!(broken_rule(states.applied(TWO, at(2), &command("b"), 7, None)), Rule::I13);
-        states.started(TWO);
-        assert_eq!(broken_rule(states.applied(TWO, at(1), &command("c"), 7, None)), Rule::I13);
+        assert_eq!(broken_rule(states.on_applied(TWO, at(2), &command("b"), 7, None)), Rule::I13);
+        states.on_started(TWO);
+        assert_eq!(broken_rule(states.on_applied(TWO, at(1), &command("c"), 7, None)), Rule::I13);
         // No other node has reached index 16, so the wrong digest is detected by comparing it with
         // that of the reference.
         let state = Kv::digest(&states.reference);
         assert_eq!(
-            broken_rule(states.applied(ONE, at(16), &command("d"), 8, Some(state ^ 1))),
+            broken_rule(states.on_applied(ONE, at(16), &command("d"), 8, Some(state ^ 1))),
             Rule::I5
         );
     }
@@ -181,10 +181,10 @@ mod tests {
     fn i14_a_restored_state_equals_the_one_in_the_snapshot() {
         let mut states = States::<Kv>::default();
         assert!(states.check_digest(Index(9), 5).is_ok());
-        assert!(states.restored(TWO, at(9), 5).is_ok());
-        assert!(states.applied(TWO, at(10), &command("a"), 1, None).is_ok());
+        assert!(states.on_restored(TWO, at(9), 5).is_ok());
+        assert!(states.on_applied(TWO, at(10), &command("a"), 1, None).is_ok());
         // Entries that the snapshot covers may not be applied again.
-        assert_eq!(broken_rule(states.applied(TWO, at(8), &command("a"), 1, None)), Rule::I5);
-        assert_eq!(broken_rule(states.restored(TWO, at(9), 6)), Rule::I14);
+        assert_eq!(broken_rule(states.on_applied(TWO, at(8), &command("a"), 1, None)), Rule::I5);
+        assert_eq!(broken_rule(states.on_restored(TWO, at(9), 6)), Rule::I14);
     }
 }

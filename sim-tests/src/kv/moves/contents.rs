@@ -59,7 +59,7 @@ impl Contents {
 }
 
 /// Whether a store keeps this reply for retries.
-pub(super) fn is_kept(reply: &Reply) -> bool {
+pub(super) fn is_kept_for_retries(reply: &Reply) -> bool {
     matches!(reply, Reply::Transaction(_) | Reply::Granted { .. } | Reply::LeasesEnded { .. })
 }
 

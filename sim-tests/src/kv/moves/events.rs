@@ -60,7 +60,8 @@ struct PieceRecord {
 impl StagedPiece {
     fn decode(piece: &[u8]) -> StagedPiece {
         let decoded = bincode::serde::decode_from_slice(piece, bincode::config::standard());
-        let (PieceHead { from, next, records, .. }, _) = decoded.expect("a store has accepted it");
+        let (PieceHead { from, next, records, .. }, _) =
+            decoded.expect("a store has accepted the piece");
         let key_count = records.len();
         let expiring = records.into_iter().filter_map(|(key, it)| it?.ttl_ms.map(|_| key));
         StagedPiece { from, next, bytes: piece.len(), key_count, expiring: expiring.collect() }
@@ -115,7 +116,7 @@ fn export_events(
     ids.retain(|id| old.export_state(id) != new.export_state(id));
     let event = |id: MoveId| match new.export_state(&id) {
         Some(ExportState::Exporting) => {
-            let slots = new.exported(&id).into_iter().map(|(slot, _)| slot).collect();
+            let slots = new.exported_slots(&id).into_iter().map(|(slot, _)| slot).collect();
             MoveEvent::ExportBegun(id, slots)
         }
         Some(ExportState::Frozen) => MoveEvent::Frozen(id),

@@ -90,7 +90,7 @@ impl Ledger {
     /// Records an event of this cluster, if the protocol allows it now.
     pub fn record(&mut self, cluster: Cluster, event: &MoveEvent) -> CheckResult {
         let id = match event {
-            MoveEvent::MapSet(map) => return self.map_set(cluster, map),
+            MoveEvent::MapSet(map) => return self.record_map(cluster, map),
             MoveEvent::ExportBegun(id, _)
             | MoveEvent::Frozen(id)
             | MoveEvent::Released(id)
@@ -118,7 +118,10 @@ impl Ledger {
                 for slot in slots {
                     let record = &mut self.slots[usize::from(slot.0)];
                     let is_free = record.owner == cluster && record.state == SlotState::Serving;
-                    require(is_free, "the source exports a slot that is not its own, or moves")?;
+                    require(
+                        is_free,
+                        "an exported slot is not owned by the source, or already moving",
+                    )?;
                     record.state = SlotState::Exporting;
                 }
                 (it.source, it.slots) = (SourceState::Exporting, slots.clone());
@@ -131,7 +134,7 @@ impl Ledger {
             MoveEvent::Released(_) => {
                 let may_release =
                     (source, destination) == (SourceState::Frozen, DestinationState::Ready);
-                require(may_release, "slots are released that are not frozen and ready")?;
+                require(may_release, "a release needs frozen slots and a ready destination")?;
                 set_state(&it.slots, SlotState::Released);
                 it.source = SourceState::Released;
             }
@@ -146,7 +149,7 @@ impl Ledger {
                 it.source = SourceState::Cancelled;
             }
             MoveEvent::ImportBegun(..) => {
-                require(destination == DestinationState::Unaware, "the id is used again")?;
+                require(destination == DestinationState::Unaware, "the move id is reused")?;
                 it.destination = DestinationState::Importing;
             }
             MoveEvent::Staged(_, piece) => {
@@ -176,7 +179,7 @@ impl Ledger {
         Ok(())
     }
 
-    fn map_set(&mut self, cluster: Cluster, map: &Arc<ShardMap>) -> CheckResult {
+    fn record_map(&mut self, cluster: Cluster, map: &Arc<ShardMap>) -> CheckResult {
         let first = self.maps.entry(map.epoch()).or_insert_with(|| Arc::clone(map));
         ensure(first == map, Rule::I18, || format!("two maps have the epoch {}", map.epoch()))?;
         // A source forgets the moves to a cluster that was removed. If a late request arrives after

@@ -33,13 +33,13 @@ use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
-use self::contents::{Contents, is_kept};
+use self::contents::{Contents, is_kept_for_retries};
 pub use self::events::{MoveEvent, StagedPiece};
 use self::ledger::Ledger;
 use self::speed::Speed;
 use super::app::answers_kept_for;
 use super::history::History;
-use super::sharding::{cluster_of, hidden_keys, routing_keys, shard_map};
+use super::sharding::{cluster_of, routing_keys, shard_map, unserved_key_count};
 use crate::observers::marks::{Mark, Marks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
@@ -109,7 +109,7 @@ impl MoveChecker {
     }
 
     /// Checks the entry that was just added to the history, and records its effects in the history.
-    pub fn applied(&mut self, history: &mut History) -> CheckResult {
+    pub fn check_last_entry(&mut self, history: &mut History) -> CheckResult {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.at.cluster, entry.applied.time);
         let at = LogPosition::new(entry.at.index, entry.term);
@@ -128,13 +128,13 @@ impl MoveChecker {
             }
             if let LogCommand::Once { retry_key, .. } = &command {
                 if let Some(write) = self.kept_writes.get(retry_key) {
-                    if write.cluster != cluster && is_kept(&reply) {
+                    if write.cluster != cluster && is_kept_for_retries(&reply) {
                         self.marks.hit(Mark::MovedAnswerFound);
                     }
                     // Checker A checks that the write is not carried out again.
                     return Ok(());
                 }
-                if is_kept(&reply) {
+                if is_kept_for_retries(&reply) {
                     let write = KeptWrite { command: entry.command, slot, cluster, at: now };
                     self.kept_writes.insert(retry_key.clone(), write);
                     history.note_carried_out(retry_key, cluster);
@@ -152,7 +152,7 @@ impl MoveChecker {
             self.marks.hit(Mark::MovePieceIgnored);
         }
         for event in &events {
-            self.mark(cluster, at.term, before.ownership().map(|it| &**it), event);
+            self.record_marks(cluster, at.term, before.ownership().map(|it| &**it), event);
             self.ledger.record(cluster, event)?;
             self.track_event(now, cluster, at, event)?;
         }
@@ -161,7 +161,7 @@ impl MoveChecker {
     }
 
     /// Notes that a node has restored this store from a snapshot.
-    pub fn restored(&mut self, store: &SharedStore) {
+    pub fn record_restore(&mut self, store: &SharedStore) {
         let is_moving = |it: &Ownership| it.import().is_some() || 0 < it.open_exports().count();
         if store.ownership().as_deref().is_some_and(is_moving) {
             self.marks.hit(Mark::RestoredDuringMove);
@@ -170,7 +170,7 @@ impl MoveChecker {
 
     /// Checks that a request had a reason to wait for a move: one of its slots must have been
     /// moving at some point between the entries `since` and `until`.
-    pub fn held(
+    pub fn check_wait_reason(
         &self,
         cluster: Cluster,
         request: &Request,
@@ -192,7 +192,7 @@ impl MoveChecker {
         };
         let holds = &self.clusters[usize::from(cluster.0)].holds;
         ensure(holds.iter().rev().any(is_reason), Rule::I18, || {
-            format!("{cluster} holds {request:?} at {until}, although its slots do not move")
+            format!("{cluster} delays {request:?} at {until}, but its slots are not moving")
         })
     }
 
@@ -207,8 +207,8 @@ impl MoveChecker {
     ) -> CheckResult {
         let accepts = |key: &Bytes| self.ledger.access(cluster, self.map.slot(key)).1;
         let is_accepted = keys.iter().flatten().all(accepts);
-        ensure(is_accepted || !is_kept(reply), Rule::I18, || {
-            format!("{cluster} carries out {command:?} in a slot that is frozen or not its own")
+        ensure(is_accepted || !is_kept_for_retries(reply), Rule::I18, || {
+            format!("{cluster} carries out {command:?} in a slot that is frozen or owned elsewhere")
         })?;
         if !matches!(reply, Reply::WrongCluster(_)) {
             return Ok(());
@@ -222,7 +222,7 @@ impl MoveChecker {
         };
         let may_wait = uses_lease(command) && self.frozen.iter().any(is_frozen);
         ensure(!is_accepted || may_wait || keys.contains(&None), Rule::I18, || {
-            format!("{cluster} refuses {command:?}, although its slots do not move: {reply:?}")
+            format!("{cluster} refuses {command:?}, but its slots are not moving: {reply:?}")
         })
     }
 
@@ -237,7 +237,7 @@ impl MoveChecker {
         let released = self.frozen.iter().filter(|(_, it)| it.is_released);
         let released = released.filter(|(id, _)| cluster_of(&id.from) == cluster);
         let keys: u64 = released.map(|(_, it)| it.contents.key_count()).sum();
-        ensure(keys == 0 || keys <= hidden_keys(store), Rule::I18, || {
+        ensure(keys == 0 || keys <= unserved_key_count(store), Rule::I18, || {
             format!("{cluster} has dropped keys that the destination does not serve yet")
         })
     }
@@ -273,8 +273,8 @@ impl MoveChecker {
                 state.import_term = at.term;
             }
             MoveEvent::Staged(_, piece) => {
-                state.speed.staged(now, at.term, piece)?;
-                if !piece.next.has_all_keys() && state.speed.must_wait(now) {
+                state.speed.check_piece(now, at.term, piece)?;
+                if !piece.next.is_past_first_pass() && state.speed.must_wait(now) {
                     self.marks.hit(Mark::MoveSlowedDown);
                 }
             }
@@ -315,7 +315,7 @@ impl MoveChecker {
             |it: &&KeptWrite| now < it.at + self.kept_for && slots.contains(&it.slot);
         for KeptWrite { command, .. } in self.kept_writes.values().filter(is_retryable) {
             let (left, arrived) = (source.store.apply(command), store.apply(command));
-            ensure(is_kept(&left) && left == arrived, Rule::I18, || {
+            ensure(is_kept_for_retries(&left) && left == arrived, Rule::I18, || {
                 let command = LogCommand::decode(command);
                 format!(
                     "{id}: a retry of {command:?} gets {left:?} at the frozen source, and \
@@ -328,7 +328,7 @@ impl MoveChecker {
 
     /// Records the coverage marks (rare situations) that `event` hits. `before` is the ownership
     /// before the entry.
-    fn mark(
+    fn record_marks(
         &mut self,
         cluster: Cluster,
         term: Term,
@@ -348,7 +348,10 @@ impl MoveChecker {
                 hit(Mark::CoordinatorChanged, old.coordinator().id != new.coordinator().id);
             }
             MoveEvent::Staged(_, piece) => {
-                hit(Mark::ChangedWhileCopied, piece.from.has_all_keys() && 0 < piece.key_count);
+                hit(
+                    Mark::ChangedWhileCopied,
+                    piece.from.is_past_first_pass() && 0 < piece.key_count,
+                );
             }
             MoveEvent::Cancelled(id, reason) => {
                 let was_open = !self.ledger.slots_of(id).is_empty();

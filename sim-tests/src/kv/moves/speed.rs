@@ -36,14 +36,14 @@ impl Speed {
 
     /// Checks a piece that was applied now. Each new leader starts the rate limit afresh. The limit
     /// does not delay catch-up pieces, which contain keys that changed during the copy.
-    pub fn staged(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
+    pub fn check_piece(&mut self, now: Time, term: Term, piece: &StagedPiece) -> CheckResult {
         let last = self.last.replace((term, now));
         let Some((_, fetched_after)) = last.filter(|it| it.0 == term && self.limit != 0) else {
             self.allowed_at = Time::default();
             return Ok(());
         };
-        ensure(piece.from.has_all_keys() || !self.must_wait(now), Rule::I18, || {
-            format!("{} bytes per second allow no piece before {}", self.limit, self.allowed_at)
+        ensure(piece.from.is_past_first_pass() || !self.must_wait(now), Rule::I18, || {
+            format!("a limit of {} bytes/s allows no piece before {}", self.limit, self.allowed_at)
         })?;
         // A clock may run 10 % fast.
         let takes = Duration::from_micros(piece.bytes as u64 * 900_000 / self.limit);
@@ -63,7 +63,9 @@ mod tests {
             speed.set_limit(100);
             let piece = StagedPiece { bytes: 100, ..StagedPiece::default() };
             pieces.iter().all(|(term, millis)| {
-                speed.staged(Time(0) + Duration::from_millis(*millis), Term(*term), &piece).is_ok()
+                speed
+                    .check_piece(Time(0) + Duration::from_millis(*millis), Term(*term), &piece)
+                    .is_ok()
             })
         };
         assert!(are_allowed(&[(1, 0), (1, 1000), (1, 2000), (1, 3000)]));

@@ -152,7 +152,7 @@ impl Reference {
 
     /// Whether a lease must not change, because its slot is frozen.
     pub(super) fn is_lease_frozen(&self, number: u64) -> bool {
-        self.leases.get(&number).is_some_and(|lease| self.is_frozen(&lease.home))
+        self.leases.get(&number).is_some_and(|lease| self.is_frozen(&lease.routing_key))
     }
 
     /// The sum of the hashes of the served slots, which a list reports.
@@ -187,13 +187,14 @@ impl Reference {
         self.slots_mut().frozen.extend(&moved.slots);
         let map = Arc::clone(&self.slots_mut().map);
         let moves = |key: &Bytes| moved.slots.contains(&map.slot(key));
-        let is_divided = |it: &&Lease| it.keys.iter().any(|key| moves(key) != moves(&it.home));
+        let is_divided =
+            |it: &&Lease| it.keys.iter().any(|key| moves(key) != moves(&it.routing_key));
         if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_divided) {
             return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
         }
         moved.records = self.records.clone();
         moved.records.retain(|key, _| moves(key));
-        moved.leases = self.leases.values().filter(|it| moves(&it.home)).cloned().collect();
+        moved.leases = self.leases.values().filter(|it| moves(&it.routing_key)).cloned().collect();
         moved.leases.sort_by_key(|lease| lease.id);
         Ok(())
     }
@@ -205,7 +206,7 @@ impl Reference {
         frozen.retain(|slot| !moved.slots.contains(slot));
         let map = Arc::clone(map);
         self.records.retain(|key, _| !moved.slots.contains(&map.slot(key)));
-        self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.home)));
+        self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.routing_key)));
         self.revision += 1;
         moved.revision = self.revision;
     }
@@ -217,20 +218,20 @@ impl Reference {
         self.revision = self.revision.max(moved.revision) + 1;
         self.records.extend(moved.records);
         for lease in moved.leases {
-            let (id, home) = (lease.id, &lease.home);
-            let (number, renewed) = match id {
-                0 => *moved.restarted.get(home).ok_or_else(|| {
-                    lease_error(format!("key {home:?} has arrived without its time to live"))
+            let (id, routing_key) = (lease.id, &lease.routing_key);
+            let (number, renewed_at) = match id {
+                0 => *moved.restarted.get(routing_key).ok_or_else(|| {
+                    lease_error(format!("key {routing_key:?} has arrived without its time to live"))
                 })?,
-                _ if self.number_of(id).is_some() => {
-                    return Err(lease_error(format!("lease {id} arrives where it exists")));
+                _ if self.lease_number(id).is_some() => {
+                    return Err(lease_error(format!("the destination already has lease {id}")));
                 }
                 _ => {
                     self.last_lease_number += 1;
                     (self.last_lease_number, now)
                 }
             };
-            self.leases.insert(number, Lease { renewed, ..lease });
+            self.leases.insert(number, Lease { renewed_at, ..lease });
         }
         Ok(())
     }

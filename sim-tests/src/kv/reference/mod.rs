@@ -46,11 +46,11 @@ struct Lease {
     /// The id that clients use. 0 if the lease only implements the TTL of a single key.
     id: u64,
     /// The key that determines the lease's slot. The lease moves with that slot.
-    home: Bytes,
+    routing_key: Bytes,
     ttl: Duration,
     keys: BTreeSet<Bytes>,
     /// A lower bound for when the lease's TTL last started.
-    renewed: Time,
+    renewed_at: Time,
 }
 
 impl Default for Reference {
@@ -88,16 +88,17 @@ impl Reference {
             LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, key }) => {
                 self.grant(*id, key, *ttl_ms, now)
             }
-            LogCommand::Lease(LeaseCommand::Revoke { id, .. }) => {
-                self.number_of(*id).filter(|number| !self.is_lease_frozen(*number)).map(|number| {
+            LogCommand::Lease(LeaseCommand::Revoke { id, .. }) => self
+                .lease_number(*id)
+                .filter(|number| !self.is_lease_frozen(*number))
+                .map(|number| {
                     let deleted = self.end_leases(&[number]);
                     Answer::LeaseRevoked { deleted, revision: self.revision }
-                })
-            }
+                }),
             LogCommand::Lease(LeaseCommand::End { term, numbers }) => {
                 let mut numbers = numbers.clone();
                 numbers.retain(|number| *term == entry.term && !self.is_lease_frozen(*number));
-                self.check_ends(&numbers, entry)?;
+                self.check_lease_expiry(&numbers, entry)?;
                 self.end_leases(&numbers);
                 None
             }
@@ -117,15 +118,19 @@ impl Reference {
 
     /// Checks rule I15: a lease expires only after a whole TTL without a renewal. 90 % of the TTL
     /// is accepted, because simulated clocks may run 10 % fast.
-    fn check_ends(&self, numbers: &[u64], entry: &LoggedCommand) -> Result<(), Inconsistency> {
-        for Lease { id, ttl, keys, renewed, .. } in
+    fn check_lease_expiry(
+        &self,
+        numbers: &[u64],
+        entry: &LoggedCommand,
+    ) -> Result<(), Inconsistency> {
+        for Lease { id, ttl, keys, renewed_at, .. } in
             numbers.iter().filter_map(|it| self.leases.get(it))
         {
             let (at, time) = (entry.at, entry.applied.time);
-            if time < *renewed + *ttl * 9 / 10 {
+            if time < *renewed_at + *ttl * 9 / 10 {
                 let what = format!(
-                    "entry {at} ended lease {id} with the keys {keys:?} at {time}, but it was renewed at \
-                     {renewed} and lives for {ttl:?}"
+                    "entry {at} ended lease {id} with the keys {keys:?} at {time}, but it was \
+                     renewed at {renewed_at} and has a TTL of {ttl:?}"
                 );
                 return Err(Inconsistency { checker: "I15 (leases)", what, operations: vec![] });
             }
@@ -137,41 +142,53 @@ impl Reference {
     fn has_leases_of(&self, command: &Command) -> bool {
         command.then.iter().chain(&command.otherwise).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
-                self.number_of(*id).is_some_and(|number| !self.is_lease_frozen(number))
+                self.lease_number(*id).is_some_and(|number| !self.is_lease_frozen(number))
             }
             _ => true,
         })
     }
 
     /// The internal number of the lease with this id.
-    fn number_of(&self, id: u64) -> Option<u64> {
+    fn lease_number(&self, id: u64) -> Option<u64> {
         self.leases.iter().find(|(_, lease)| id != 0 && lease.id == id).map(|(number, _)| *number)
     }
 
     /// Grants a lease with the id `wanted`, or with a new id if `wanted` is 0. Returns `None` if
     /// `wanted` is in use.
-    fn grant(&mut self, wanted: u64, home: &Bytes, ttl_ms: u64, now: Time) -> Option<Answer> {
+    fn grant(
+        &mut self,
+        wanted: u64,
+        routing_key: &Bytes,
+        ttl_ms: u64,
+        now: Time,
+    ) -> Option<Answer> {
         let is_arriving = self.slots.iter().any(|slots| slots.arriving_leases.contains(&wanted));
-        if self.number_of(wanted).is_some() || is_arriving {
+        if self.lease_number(wanted).is_some() || is_arriving {
             return None;
         }
         let mut id = wanted;
         if id == 0 {
             id = self.last_lease_id + 1;
-            while self.number_of(id).is_some() {
+            while self.lease_number(id).is_some() {
                 id += 1;
             }
             self.last_lease_id = id;
         }
-        self.add_lease(id, home, ttl_ms, now);
+        self.add_lease(id, routing_key, ttl_ms, now);
         Some(Answer::LeaseGranted { id, ttl_ms })
     }
 
     /// Adds a lease and returns its internal number.
-    fn add_lease(&mut self, id: u64, home: &Bytes, ttl_ms: u64, now: Time) -> u64 {
+    fn add_lease(&mut self, id: u64, routing_key: &Bytes, ttl_ms: u64, now: Time) -> u64 {
         self.last_lease_number += 1;
         let ttl = Duration::from_millis(ttl_ms);
-        let lease = Lease { id, home: home.clone(), ttl, keys: BTreeSet::new(), renewed: now };
+        let lease = Lease {
+            id,
+            routing_key: routing_key.clone(),
+            ttl,
+            keys: BTreeSet::new(),
+            renewed_at: now,
+        };
         self.leases.insert(self.last_lease_number, lease);
         self.last_lease_number
     }
@@ -215,7 +232,7 @@ impl Reference {
                 Operation::Expire { key, expiry } => {
                     let found = self.records.contains_key(key);
                     if found {
-                        self.expire(key, *expiry, now);
+                        self.set_expiry(key, *expiry, now);
                         self.set_lease_id(key, *expiry, next);
                     }
                     OperationResult::Expires { found }
@@ -254,12 +271,12 @@ impl Reference {
         self.add_event(key, previous);
     }
 
-    fn expire(&mut self, key: &Bytes, expiry: Expiry, now: Time) {
+    fn set_expiry(&mut self, key: &Bytes, expiry: Expiry, now: Time) {
         self.detach(key);
         let number = match expiry {
             Expiry::Never => return,
             Expiry::After { ttl_ms } => Some(self.add_lease(0, key, ttl_ms, now)),
-            Expiry::WithLease { id } => self.number_of(id),
+            Expiry::WithLease { id } => self.lease_number(id),
         };
         let lease = number.and_then(|number| self.leases.get_mut(&number));
         lease.expect("the lease exists").keys.insert(key.clone());
@@ -366,12 +383,12 @@ impl Reference {
         let (LeaseAction::Renew { id } | LeaseAction::Show { id }) = action else {
             unreachable!("the request is not a read")
         };
-        let number = self.number_of(*id);
+        let number = self.lease_number(*id);
         let Some(lease) = number.and_then(|number| self.leases.get_mut(&number)) else {
             return Answer::Leases(Vec::new());
         };
         if matches!(action, LeaseAction::Renew { .. }) {
-            lease.renewed = lease.renewed.max(begin);
+            lease.renewed_at = lease.renewed_at.max(begin);
         }
         let ttl_ms = lease.ttl.as_millis() as u64;
         let left_ms = match given {

@@ -41,7 +41,7 @@ impl<A: App> World<A> {
         let call = A::Call::new(request, deadline, hops, follows_redirects);
         let stage = CallStage::InReplica;
         let at = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
-        let applied_before = self.applied(machine);
+        let applied_before = self.applied_index(machine);
         let active = ActiveCall { machine, call, caller, deadline, stage, at, applied_before };
         self.calls.insert(id, active);
         self.step_call(id, CallInput::Begin, None);
@@ -50,7 +50,9 @@ impl<A: App> World<A> {
     /// Gives a call the result of its last step, and carries out the next step. If another node has
     /// answered the forwarded request, `at` is the log index that came with the answer.
     pub(super) fn step_call(&mut self, id: CallId, input: CallInput<A>, at: Option<LogIndex>) {
-        let Some(active) = self.calls.get_mut(&id) else { return self.task_step_ended(id, input) };
+        let Some(active) = self.calls.get_mut(&id) else {
+            return self.record_task_result(id, input);
+        };
         let machine = active.machine;
         let host = &mut self.hosts[machine];
         let (local, me) = (host.clock.read(self.now), host.id);
@@ -66,7 +68,7 @@ impl<A: App> World<A> {
         }
         let view = running.view(me);
         let is_after_barrier = matches!(input, CallInput::Barrier(_));
-        let was_held = active.call.was_held();
+        let has_waited_for_move = active.call.has_waited_for_move();
         match active.call.step(local, &view, running.replica.state().inner(), input) {
             CallStep::Propose(command) => {
                 active.stage = CallStage::InReplica;
@@ -112,7 +114,7 @@ impl<A: App> World<A> {
                 let until = host.clock.world_time(until).max(self.now);
                 active.stage = CallStage::WaitingForLeader(until);
                 self.queue.push(until, Event::CallTimeout(id));
-                if !was_held && active.call.was_held() {
+                if !has_waited_for_move && active.call.has_waited_for_move() {
                     let (request, since) = (&active.call.request().clone(), active.applied_before);
                     self.marks.hit(Mark::RequestHeld);
                     self.emit(TraceEvent::Held { machine, request, since });
@@ -124,7 +126,7 @@ impl<A: App> World<A> {
 
     /// Handles the end of a wait or a deadline, unless the call has moved on since the timer was
     /// set.
-    pub(in crate::world) fn call_timeout(&mut self, id: CallId) {
+    pub(in crate::world) fn on_call_timeout(&mut self, id: CallId) {
         let Some(active) = self.calls.get(&id) else { return };
         match active.stage {
             CallStage::WaitingForLeader(until) if until <= self.now => {
@@ -150,12 +152,12 @@ impl<A: App> World<A> {
             Caller::Node(origin, call) => {
                 let response = Response::Answer(A::reencode_answer(answer), at);
                 let packet = Packet::ForwardResponse { call, response };
-                if !self.send_connected(machine, origin, packet) {
-                    self.forward_lost(origin, call, machine);
+                if !self.send_reliably(machine, origin, packet) {
+                    self.on_forward_lost(origin, call, machine);
                 }
             }
-            Caller::Operator(cluster) => self.operator_answered(cluster, &answer),
-            Caller::Task(step) => self.task_step_ended(step, CallInput::Forwarded(answer)),
+            Caller::Operator(cluster) => self.on_operator_answer(cluster, &answer),
+            Caller::Task(step) => self.record_task_result(step, CallInput::Forwarded(answer)),
         }
     }
 
@@ -172,23 +174,24 @@ impl<A: App> World<A> {
         self.queue.push(until, Event::CallTimeout(id));
         let request = A::reencode_request(request);
         let packet = Packet::Forward { call: id, from, to, node, request, hops, timeout };
-        if !self.send_connected(from, to, packet) {
-            self.forward_lost(from, id, to);
+        if !self.send_reliably(from, to, packet) {
+            self.on_forward_lost(from, id, to);
         }
     }
 
     /// Handles a broken connection after `origin` forwarded a request to `target`. If packets from
     /// `target` still reach `origin`, `origin` notices the break. Otherwise it waits until the
     /// deadline.
-    pub(super) fn forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
+    pub(super) fn on_forward_lost(&mut self, origin: Machine, call: CallId, target: Machine) {
         if self.network.is_open(target, origin) {
-            let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(200));
+            let after =
+                self.rng.uniform_duration(Duration::from_millis(1), Duration::from_millis(200));
             let response = Response::ConnectionBroken;
             self.send_packet(after, Packet::ForwardResponse { call, response });
         }
     }
 
-    pub(super) fn forward_arrived(
+    pub(super) fn on_forward(
         &mut self,
         call: CallId,
         from: Machine,
@@ -205,14 +208,14 @@ impl<A: App> World<A> {
                 true => Response::ConnectionRefused,
                 false => Response::ConnectionBroken,
             };
-            self.send_connected(to, from, Packet::ForwardResponse { call, response });
+            self.send_reliably(to, from, Packet::ForwardResponse { call, response });
             return;
         }
         let deadline = self.local_time(to) + timeout;
         self.begin_call(to, request, deadline, hops, Caller::Node(from, call));
     }
 
-    pub(super) fn forward_answered(&mut self, call: CallId, response: Response<A>) {
+    pub(super) fn on_forward_response(&mut self, call: CallId, response: Response<A>) {
         let is_forwarded = |active: &ActiveCall<A>| matches!(active.stage, CallStage::Forwarded(_));
         if !self.calls.get(&call).is_some_and(is_forwarded) && !self.tasks.contains_key(&call) {
             return;
@@ -241,7 +244,7 @@ impl<A: App> World<A> {
                 Caller::Client(client, op) => {
                     self.respond(client, op, machine, Response::ConnectionBroken);
                 }
-                Caller::Node(origin, call) => self.forward_lost(origin, call, machine),
+                Caller::Node(origin, call) => self.on_forward_lost(origin, call, machine),
                 // The operator asks again.
                 Caller::Operator(_) | Caller::Task(_) => {}
             }

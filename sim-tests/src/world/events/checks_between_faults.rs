@@ -50,15 +50,15 @@ impl<A: App> World<A> {
             if !self.is_calm(members, before.as_ref().map_or(self.now, |calm| calm.since)) {
                 continue;
             }
-            let mut calm = before.unwrap_or_else(|| self.calm_from_now(cluster, members));
-            calm.had_leader |= self.follow_one_leader(members);
+            let mut calm = before.unwrap_or_else(|| self.new_calm_period(cluster, members));
+            calm.had_leader |= self.have_common_leader(members);
             if calm.since + within <= self.now {
                 self.marks.hit(Mark::CheckedBetweenFaults);
                 if let Some(what) = self.remaining_problem(&calm) {
                     let what = format!("{what} {within:?} after the last fault ended");
                     return self.break_rule(Rule::Liveness, what);
                 }
-                calm = self.calm_from_now(cluster, members);
+                calm = self.new_calm_period(cluster, members);
             }
             self.calm[number] = Some(calm);
         }
@@ -100,8 +100,8 @@ impl<A: App> World<A> {
             })
     }
 
-    fn calm_from_now(&self, cluster: Cluster, members: MachineSet) -> Calm {
-        let applied = members.iter().map(|it| (it, self.applied(it)));
+    fn new_calm_period(&self, cluster: Cluster, members: MachineSet) -> Calm {
+        let applied = members.iter().map(|it| (it, self.applied_index(it)));
         Calm {
             since: self.now,
             faults: self.counts.faults,
@@ -112,7 +112,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(super) fn applied(&self, machine: Machine) -> Index {
+    pub(super) fn applied_index(&self, machine: Machine) -> Index {
         self.hosts[machine].running().map_or(Index::ZERO, |running| running.replica.applied())
     }
 
@@ -120,7 +120,7 @@ impl<A: App> World<A> {
     /// healed.
     fn remaining_problem(&self, calm: &Calm) -> Option<String> {
         if !calm.had_leader {
-            return Some("the nodes do not follow one leader".to_owned());
+            return Some("the nodes still have no common leader".to_owned());
         }
         let machines = || calm.applied.iter().map(|(machine, _)| *machine);
         // A node that is receiving a snapshot is not stuck: the transfer may outlast the period.
@@ -132,10 +132,10 @@ impl<A: App> World<A> {
             })
         };
         let is_stuck = |(machine, before): &&(Machine, Index)| {
-            let now = self.applied(*machine);
+            let now = self.applied_index(*machine);
             now < calm.committed && now == *before && !gets_snapshot(*machine)
         };
         let (stuck, at) = calm.applied.iter().find(is_stuck)?;
-        Some(format!("{stuck} gets no entries after {at}"))
+        Some(format!("{stuck} is still stuck at applied index {at}"))
     }
 }

@@ -29,7 +29,7 @@ const REPEATS_MAX: u8 = 3;
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
 impl<A: App> World<A> {
-    pub(in crate::world) fn op_due(&mut self, op: ClientOp) {
+    pub(in crate::world) fn enqueue_op(&mut self, op: ClientOp) {
         let client = &mut self.clients[usize::from(op.client)];
         if client.queue.len() < QUEUE_MAX {
             client.queue.push_back(op);
@@ -83,10 +83,10 @@ impl<A: App> World<A> {
     }
 
     fn client_delay(&mut self) -> Duration {
-        self.rng.span(Duration::from_micros(50), Duration::from_micros(400))
+        self.rng.uniform_duration(Duration::from_micros(50), Duration::from_micros(400))
     }
 
-    pub(super) fn request_arrived(
+    pub(super) fn on_request(
         &mut self,
         client: u8,
         op: OpId,
@@ -111,7 +111,7 @@ impl<A: App> World<A> {
         self.send_packet(delay, Packet::Response { client, op, response });
     }
 
-    pub(super) fn response_arrived(&mut self, number: u8, op: OpId, response: Response<A>) {
+    pub(super) fn on_response(&mut self, number: u8, op: OpId, response: Response<A>) {
         let machines = self.plan.machine_count();
         let client = &mut self.clients[usize::from(number)];
         let Some(open) = client.open.as_mut().filter(|open| open.op == op) else { return };
@@ -128,7 +128,7 @@ impl<A: App> World<A> {
             }
             Response::ConnectionBroken => {
                 client.target = next;
-                self.outcome_unknown(number);
+                self.retry_or_give_up(number);
             }
             Response::Answer(answer, _)
                 if open.redirects < REDIRECTS_MAX && !A::redirect(&answer).is_empty() =>
@@ -159,25 +159,25 @@ impl<A: App> World<A> {
                     client.target = next;
                     self.end_op(number, OpEnd::NotApplied);
                 }
-                AnswerKind::Unknown => self.outcome_unknown(number),
+                AnswerKind::Unknown => self.retry_or_give_up(number),
             },
         }
     }
 
     /// Gives up an attempt that is still open after its timeout.
-    pub(in crate::world) fn client_timeout(&mut self, number: u8, op: OpId) {
+    pub(in crate::world) fn on_client_timeout(&mut self, number: u8, op: OpId) {
         let (now, machines) = (self.now, self.plan.machine_count());
         let client = &mut self.clients[usize::from(number)];
         // The timeout of an earlier attempt does not end a later one.
         if client.open.as_ref().is_some_and(|open| open.op == op && open.gives_up_at <= now) {
             client.target = Machine((client.target.0 + 1) % machines);
-            self.outcome_unknown(number);
+            self.retry_or_give_up(number);
         }
     }
 
     /// Retries the open request if that is safe and retries are left. Otherwise ends the operation
     /// with an unknown outcome.
-    fn outcome_unknown(&mut self, number: u8) {
+    fn retry_or_give_up(&mut self, number: u8) {
         let client = &mut self.clients[usize::from(number)];
         let open = client.open.as_mut().expect("an operation is open");
         if !A::is_repeatable(&open.request) || open.repeats == REPEATS_MAX {
@@ -206,7 +206,7 @@ impl<A: App> World<A> {
             OpEnd::Unknown => self.marks.hit(Mark::WriteUnknown),
             _ => {}
         }
-        self.op_ended(number, matches!(end, OpEnd::Answered { .. }));
+        self.record_probe_result(number, matches!(end, OpEnd::Answered { .. }));
         self.emit(TraceEvent::OpEnded { op: open.op, client: number, end: &end });
         self.begin_op(number);
     }
@@ -225,15 +225,15 @@ mod tests {
         let repeats = |world: &World<Kv>| world.clients[0].open.as_ref().expect("open").repeats;
         let (kind, timeout) = (OpKind::Put, Duration::from_secs(1));
         // A put of size 4 gets a retry key, so the client may retry it.
-        world.op_due(ClientOp { client: 0, kind, key: 0, size: 4, timeout, via: None });
+        world.enqueue_op(ClientOp { client: 0, kind, key: 0, size: 4, timeout, via: None });
         world.now = at(900);
-        world.response_arrived(0, OpId(0), Response::ConnectionBroken);
+        world.on_response(0, OpId(0), Response::ConnectionBroken);
         assert_eq!(repeats(&world), 1);
         world.now = at(1_500);
-        world.client_timeout(0, OpId(0));
+        world.on_client_timeout(0, OpId(0));
         assert_eq!(repeats(&world), 1, "the timeout of the first attempt is ignored");
         world.now = at(2_400);
-        world.client_timeout(0, OpId(0));
+        world.on_client_timeout(0, OpId(0));
         assert_eq!(repeats(&world), 2);
     }
 }

@@ -123,7 +123,7 @@ impl<A: App> World<A> {
         for host in self.hosts.iter() {
             host.disk.set_full(host.faults.is_disk_full);
             host.disk.set_room_for(host.faults.room_for);
-            host.disk.set_slow(host.faults.disk_delay);
+            host.disk.set_extra_delay(host.faults.disk_delay);
         }
     }
 
@@ -157,7 +157,7 @@ impl<A: App> World<A> {
             Fault::Swap { one, other, .. } => return self.swap(one, other),
             Fault::SecondProcess { .. } => self.start_second_process(machine),
             Fault::DiskError { error, after, .. } => host.disk.inject(error, after),
-            Fault::Rot { rot, file, .. } => self.rot(machine, rot, file),
+            Fault::Rot { rot, file, .. } => self.inject_rot(machine, rot, file),
             Fault::Drift { ppm, .. } => host.clock.set_drift(self.now, ppm),
             Fault::Transfer { to, .. } => {
                 // Send the request twice to the target, and once to the next machine, which is
@@ -281,7 +281,7 @@ impl<A: App> World<A> {
         true
     }
 
-    pub(super) fn rot(&mut self, machine: Machine, rot: Rot, file: FileKind) {
+    pub(super) fn inject_rot(&mut self, machine: Machine, rot: Rot, file: FileKind) {
         if !self.may_damage(machine) {
             return;
         }
@@ -357,7 +357,7 @@ impl<A: App> World<A> {
             // An injected disk error made the second process fail.
             Err(_) => {}
             Ok(_) => {
-                let what = format!("two processes hold the directory of {machine}");
+                let what = format!("two processes have locked the data directory of {machine}");
                 self.break_rule(Rule::Lock, what);
             }
         }

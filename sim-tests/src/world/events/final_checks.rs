@@ -29,11 +29,11 @@ use crate::world::{Phase, World};
 
 /// How long a connected quorum may take to elect a leader, as a multiple of the maximum election
 /// timeout. Split votes may force several attempts.
-const LEADER_WITHIN: u32 = 10;
+const ELECTION_TIMEOUTS_MAX: u32 = 10;
 
 /// How long the new leader must then stay in office, as a multiple of the maximum election timeout,
 /// whatever the nodes outside the quorum do.
-const STABLE_FOR: u32 = 5;
+const STABLE_TIMEOUTS_MIN: u32 = 5;
 
 /// The lowest bandwidth that a link can have after the faults, in bytes per second.
 const BANDWIDTH_MIN: u64 = 50_000;
@@ -70,7 +70,7 @@ impl Recovery {
     }
 
     /// Whether the node on this machine has to become a member again.
-    pub(super) fn heals(&self, machine: Machine) -> bool {
+    pub(super) fn must_rejoin(&self, machine: Machine) -> bool {
         self.is_second_check && self.machines.contains(machine)
     }
 }
@@ -140,11 +140,11 @@ impl<A: App> World<A> {
         let had_leader = 0 < self.progress[usize::from(cluster.0)].elections;
         let forming = if had_leader { Duration::ZERO } else { Duration::from_secs(10) };
         // Each vote waits for a disk, perhaps behind another write.
-        let votes = self.plan.disk.sync_max * 2 * LEADER_WITHIN;
-        let leads = timeout_max * LEADER_WITHIN + restart + forming + votes;
+        let votes = self.plan.disk.sync_max * 2 * ELECTION_TIMEOUTS_MAX;
+        let leads = timeout_max * ELECTION_TIMEOUTS_MAX + restart + forming + votes;
         // Old requests may still wait for their timeout, and a follower may need a whole snapshot.
         let settles = leads + Duration::from_secs(60) + self.snapshot_send_time();
-        Bounds { leads, serves: settles, settles, stable: timeout_max * STABLE_FOR }
+        Bounds { leads, serves: settles, settles, stable: timeout_max * STABLE_TIMEOUTS_MIN }
     }
 
     /// How long sending the largest snapshot may take if nothing is lost: a round trip and a sync
@@ -178,7 +178,7 @@ impl<A: App> World<A> {
     fn repair_network(&mut self) {
         if self.rng.coin() {
             let timeout = self.plan.settings.election_timeout_min;
-            let delay = self.rng.span(timeout / 80, timeout / 8);
+            let delay = self.rng.uniform_duration(timeout / 80, timeout / 8);
             let mut quality = LinkQuality {
                 delay_min: delay,
                 delay_max: delay + delay / 200,
@@ -320,7 +320,7 @@ impl<A: App> World<A> {
                     }
                     // A cluster without keys has nothing to serve.
                     None if status.has_leader && status.converged => {
-                        recovery.liveness.note_answer();
+                        recovery.liveness.record_probe_success();
                     }
                     None => {}
                 }
@@ -369,17 +369,17 @@ impl<A: App> World<A> {
         }
         let via = Some(*self.rng.pick(&machines));
         let timeout = self.plan.settings.election_timeout_min * 10 + self.plan.disk.sync_max * 6;
-        self.op_due(ClientOp { client, via, kind, key, size: 8, timeout });
+        self.enqueue_op(ClientOp { client, via, kind, key, size: 8, timeout });
     }
 
     /// Notes the end of an operation, which may be a probe.
-    pub(super) fn op_ended(&mut self, client: u8, answered: bool) {
+    pub(super) fn record_probe_result(&mut self, client: u8, answered: bool) {
         if let Phase::Recovery(recoveries) = &mut self.phase
             && let Some(recovery) = recoveries.iter_mut().find(|it| it.client() == client)
             && std::mem::take(&mut recovery.is_probing)
             && answered
         {
-            recovery.liveness.note_answer();
+            recovery.liveness.record_probe_success();
         }
     }
 
@@ -387,7 +387,7 @@ impl<A: App> World<A> {
         let machines = self.serving_machines(recovery);
         let is_healed = !recovery.is_second_check || self.is_healed(recovery.cluster);
         ClusterStatus {
-            has_leader: self.follow_one_leader(machines),
+            has_leader: self.have_common_leader(machines),
             idle: self.clients.iter().all(|client| client.is_idle()),
             converged: is_healed && self.has_settled(machines),
             elections: self.progress[usize::from(recovery.cluster.0)].elections,
@@ -424,7 +424,7 @@ impl<A: App> World<A> {
     }
 
     /// Whether all machines of the quorum follow a leader that is one of them.
-    pub(super) fn follow_one_leader(&self, quorum: MachineSet) -> bool {
+    pub(super) fn have_common_leader(&self, quorum: MachineSet) -> bool {
         let mut followed = quorum.iter().map(|machine| {
             let raft = self.hosts[machine].running()?.replica.raft();
             raft.leader().map(|leader| (raft.term(), leader))

@@ -28,19 +28,19 @@ impl<A: App> World<A> {
         self.begin_formation_write(machine);
     }
 
-    pub(in crate::world) fn bootstrap_due(&mut self, machine: Machine) {
+    pub(in crate::world) fn on_bootstrap_timer(&mut self, machine: Machine) {
         let now = self.now;
         if let Process::Forming(process) = &mut self.hosts[machine].process
             && process.wake_at <= now
         {
             process.wake_at = Time::NEVER;
-            self.bootstrap_wake(machine);
+            self.advance_bootstrap(machine);
         }
     }
 
     /// Advances the bootstrap: either acts on its decision (form, adopt or join a cluster), or
     /// sends hello requests to other nodes.
-    pub(super) fn bootstrap_wake(&mut self, machine: Machine) {
+    pub(super) fn advance_bootstrap(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let (local, incarnation) = (host.clock.read(now), host.incarnation);
@@ -76,7 +76,7 @@ impl<A: App> World<A> {
             let Some(to) = self.machine_at(&request.address) else { continue };
             let purpose = HelloPurpose::Bootstrap { request_id: request.id };
             let packet = Packet::HelloRequest { from: machine, to, incarnation, purpose };
-            self.send_connected(machine, to, packet);
+            self.send_reliably(machine, to, packet);
         }
         self.ask_for_admission(machine);
     }
@@ -104,14 +104,14 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Begins to write the agreed membership. [`World::formed`] follows when it is written.
+    /// Begins to write the agreed membership. [`World::finish_forming`] follows when it is written.
     fn begin_formation_write(&mut self, machine: Machine) {
-        let takes = self.hosts[machine].disk.draw_call_time();
+        let takes = self.hosts[machine].disk.random_call_duration();
         self.schedule_on(machine, takes, ProcessEvent::Formed);
     }
 
     /// Writes the agreed membership. The process then becomes a node.
-    pub(in crate::world) fn formed(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_forming(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();
         let Process::Forming(mut process) = std::mem::replace(&mut host.process, Process::Opening)
@@ -128,7 +128,7 @@ impl<A: App> World<A> {
     }
 
     /// This machine's answer to a hello request, which asks for a node's identity and state.
-    pub(super) fn hello(&mut self, machine: Machine) -> Result<Hello, String> {
+    pub(super) fn answer_hello(&mut self, machine: Machine) -> Result<Hello, String> {
         let host = &self.hosts[machine];
         match &host.process {
             Process::Down | Process::Opening => Err("connection refused".to_owned()),
@@ -160,7 +160,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(super) fn hello_answered(
+    pub(super) fn on_hello_reply(
         &mut self,
         machine: Machine,
         request_id: u64,
@@ -172,7 +172,7 @@ impl<A: App> World<A> {
         let Process::Forming(process) = &mut host.process else { return };
         process.bootstrap.handle_answer(local, request_id, answer);
         process.update_candidate_cluster(now);
-        self.bootstrap_wake(machine);
+        self.advance_bootstrap(machine);
     }
 
     /// The machine that has this address or alias.

@@ -26,7 +26,7 @@ use crate::world::{Phase, World};
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long an operator may need to replace a damaged disk.
-const REPLACED_WITHIN: Duration = Duration::from_secs(10);
+const DISK_REPLACEMENT_MAX: Duration = Duration::from_secs(10);
 
 /// How long a leader waits for the commit of a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +39,8 @@ impl<A: App> World<A> {
         match change {
             Change::Join | Change::JoinAsReader => {
                 // Do not wipe a swapped disk: it must be intact when it is swapped back.
-                if memberships.is_empty() || memberships.contain(id) || self.is_swapped(machine) {
+                if memberships.is_empty() || memberships.has_member(id) || self.is_swapped(machine)
+                {
                     return false;
                 }
                 if change == Change::Join
@@ -73,7 +74,7 @@ impl<A: App> World<A> {
                 }
                 // The operator must check that enough nodes with intact disks remain. The cluster
                 // cannot check that: it only knows which nodes respond.
-                let survives = memberships.survive(|node| self.is_lost(node), Some(id));
+                let survives = memberships.can_survive(|node| self.is_lost(node), Some(id));
                 // Never remove a replacement node: the lost voter that it is meant to replace would
                 // stay in the membership.
                 if memberships.is_replacement(id) || self.plan.recoverable && !survives {
@@ -128,16 +129,15 @@ impl<A: App> World<A> {
         let votes = host.flags != StartFlags::Join { votes: false };
         let packet =
             |to| Packet::AdmissionRequest { from: machine, to, incarnation, votes, hops: 0 };
-        let sent = self
-            .machine_at(&address)
-            .is_some_and(|to| self.send_connected(machine, to, packet(to)));
+        let sent =
+            self.machine_at(&address).is_some_and(|to| self.send_reliably(machine, to, packet(to)));
         if !sent && let Process::Forming(process) = &mut self.hosts[machine].process {
-            process.bootstrap.not_admitted(local, "the connection broke".to_owned());
+            process.bootstrap.record_refusal(local, "the connection broke".to_owned());
         }
     }
 
     /// Handles a request, received by `machine`, to add the node on machine `from`.
-    pub(super) fn admission_requested(
+    pub(super) fn on_admission_request(
         &mut self,
         machine: Machine,
         from: Machine,
@@ -152,14 +152,14 @@ impl<A: App> World<A> {
             let purpose = HelloPurpose::Admission { votes };
             let incarnation = self.hosts[machine].incarnation;
             let packet = Packet::HelloRequest { from: machine, to: from, incarnation, purpose };
-            self.send_connected(machine, from, packet);
+            self.send_reliably(machine, from, packet);
         } else if let Some(to) =
             leader.and_then(|it| self.machine_of_node(it)).filter(|_| hops == 0)
         {
             let packet = Packet::AdmissionRequest { from, to, incarnation, votes, hops: 1 };
-            self.send_connected(machine, to, packet);
+            self.send_reliably(machine, to, packet);
         } else {
-            self.send_connected(machine, from, Packet::NotAdmitted { to: from, incarnation });
+            self.send_reliably(machine, from, Packet::NotAdmitted { to: from, incarnation });
         }
     }
 
@@ -181,13 +181,13 @@ impl<A: App> World<A> {
         self.change_membership(machine, MembershipChange::Add { id, member, goal });
     }
 
-    pub(super) fn not_admitted(&mut self, machine: Machine, incarnation: u32) {
+    pub(super) fn on_not_admitted(&mut self, machine: Machine, incarnation: u32) {
         let local = self.local_time(machine);
         let host = &mut self.hosts[machine];
         if host.incarnation == incarnation
             && let Process::Forming(process) = &mut host.process
         {
-            process.bootstrap.not_admitted(local, "the member knows no leader".to_owned());
+            process.bootstrap.record_refusal(local, "the member knows no leader".to_owned());
         }
     }
 
@@ -221,7 +221,7 @@ impl<A: App> World<A> {
     /// Whether the disk of this machine holds the data of a member.
     pub(super) fn has_member_data(&self, machine: Machine) -> bool {
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
-        memberships.contain(NodeId(fresh_id(machine, self.hosts[machine].wipes)))
+        memberships.has_member(NodeId(fresh_id(machine, self.hosts[machine].wipes)))
     }
 
     /// Whether a fault is allowed to damage this machine's disk: either the cluster keeps a quorum
@@ -229,18 +229,19 @@ impl<A: App> World<A> {
     pub(super) fn may_damage(&self, machine: Machine) -> bool {
         let is_lost = |node| self.machine_of_node(node) == Some(machine) || self.is_lost(node);
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
-        !self.plan.recoverable || memberships.survive(is_lost, None)
+        !self.plan.recoverable || memberships.can_survive(is_lost, None)
     }
 
     /// A process has found its disk damaged, and has exited. An operator may replace the disk.
-    pub(super) fn disk_was_damaged(&mut self, machine: Machine) {
+    pub(super) fn maybe_replace_disk(&mut self, machine: Machine) {
         let is_replaced = match &self.phase {
             Phase::Faults => self.hosts[machine].rng.coin(),
-            Phase::Recovery(recoveries) => recoveries.iter().any(|it| it.heals(machine)),
+            Phase::Recovery(recoveries) => recoveries.iter().any(|it| it.must_rejoin(machine)),
             Phase::LastMoves(_) | Phase::Done => false,
         };
         if self.plan.recoverable && is_replaced {
-            let after = self.hosts[machine].rng.span(Duration::ZERO, REPLACED_WITHIN);
+            let after =
+                self.hosts[machine].rng.uniform_duration(Duration::ZERO, DISK_REPLACEMENT_MAX);
             self.schedule_on(machine, after, ProcessEvent::ReplaceDisk);
         }
     }
@@ -251,7 +252,7 @@ impl<A: App> World<A> {
         self.crash(machine, 0, CrashLoss::Nothing);
         let memberships = &self.memberships[usize::from(cluster.0)];
         let host = &mut self.hosts[machine];
-        let was_member = memberships.contain(NodeId(fresh_id(machine, host.wipes)));
+        let was_member = memberships.has_member(NodeId(fresh_id(machine, host.wipes)));
         host.disk.wipe();
         host.wipes += 1;
         host.damaged = false;

@@ -25,7 +25,7 @@ impl<A: App> World<A> {
     }
 
     /// Sends a packet on a reliable connection. Returns false if the connection breaks instead.
-    pub(super) fn send_connected(&mut self, from: Machine, to: Machine, packet: Packet<A>) -> bool {
+    pub(super) fn send_reliably(&mut self, from: Machine, to: Machine, packet: Packet<A>) -> bool {
         match self.network.route(self.now, from, to, 0) {
             Route::Lost(_) => false,
             Route::Arrives { after, .. } => {
@@ -57,7 +57,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(in crate::world) fn packet_arrived(&mut self, number: u32) {
+    pub(in crate::world) fn deliver_packet(&mut self, number: u32) {
         // A paused process reads its sockets later.
         let to = self.packets[number as usize].as_ref().and_then(Packet::receiver);
         let until = to.map_or(Time(0), |to| self.hosts[to].paused_until);
@@ -69,17 +69,17 @@ impl<A: App> World<A> {
         let Some(packet) = packet else { return };
         match packet {
             Packet::Frame { copy, from, to, sent, frame } => {
-                self.frame_arrived((copy, sent), from, to, frame);
+                self.on_frame((copy, sent), from, to, frame);
             }
             Packet::HelloRequest { from, to, incarnation, purpose } => {
-                let answer = self.hello(to);
+                let answer = self.answer_hello(to);
                 let reply = Packet::HelloReply { to: from, incarnation, purpose, answer };
-                self.send_connected(to, from, reply);
+                self.send_reliably(to, from, reply);
             }
             Packet::HelloReply { to, incarnation, purpose, answer } => match (purpose, answer) {
                 _ if self.hosts[to].incarnation != incarnation => {}
                 (HelloPurpose::Bootstrap { request_id }, answer) => {
-                    self.hello_answered(to, request_id, answer);
+                    self.on_hello_reply(to, request_id, answer);
                 }
                 (HelloPurpose::Admission { votes }, Ok(hello)) => {
                     self.admit_node(to, &hello, votes);
@@ -87,20 +87,22 @@ impl<A: App> World<A> {
                 (HelloPurpose::Admission { .. }, Err(_)) => {}
             },
             Packet::AdmissionRequest { from, to, incarnation, votes, hops } => {
-                self.admission_requested(to, from, incarnation, votes, hops);
+                self.on_admission_request(to, from, incarnation, votes, hops);
             }
-            Packet::NotAdmitted { to, incarnation } => self.not_admitted(to, incarnation),
+            Packet::NotAdmitted { to, incarnation } => self.on_not_admitted(to, incarnation),
             Packet::Request { client, op, to, request, timeout } => {
-                self.request_arrived(client, op, to, request, timeout);
+                self.on_request(client, op, to, request, timeout);
             }
             Packet::Response { client, op, response } => {
-                self.response_arrived(client, op, response);
+                self.on_response(client, op, response);
             }
             Packet::Forward { call, from, to, node, request, hops, timeout } => {
-                self.forward_arrived(call, from, to, node, request, (hops, timeout));
+                self.on_forward(call, from, to, node, request, (hops, timeout));
             }
-            Packet::ForwardResponse { call, response } => self.forward_answered(call, response),
-            Packet::PeerDown { to, down_machine, node } => self.peer_down(to, down_machine, node),
+            Packet::ForwardResponse { call, response } => self.on_forward_response(call, response),
+            Packet::PeerDown { to, down_machine, node } => {
+                self.on_peer_down(to, down_machine, node)
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::observed::StateEvent;
 use crate::app::{App, CallInput};
-use crate::checkers::invariants::cluster::TERM_JUMP;
+use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
 use crate::observers::marks::Mark;
 use crate::observers::trace::{CopyId, Exit, Loss, MachineEvent, TraceEvent};
 use crate::plan::Machine;
@@ -31,7 +31,7 @@ use crate::world::{World, byzantine_peer, foreign_peer};
 
 impl<A: App> World<A> {
     /// A frame has arrived: its message waits for the next pass, or is dropped.
-    pub(in crate::world) fn frame_arrived(
+    pub(in crate::world) fn on_frame(
         &mut self,
         (copy, sent): (CopyId, Time),
         from: Machine,
@@ -48,7 +48,7 @@ impl<A: App> World<A> {
                         if cluster == running.cluster && message.to == host.id =>
                     {
                         self.mark_arrival(sent, from, to, &message);
-                        self.message_arrived(copy, from, to, message);
+                        self.enqueue_message(copy, from, to, message);
                         return self.request_pass(to);
                     }
                     Ok(Some(_)) => Loss::Foreign,
@@ -60,7 +60,7 @@ impl<A: App> World<A> {
             Process::Forming(process) => {
                 // The sender believes that this node is a member of the sender's cluster.
                 let member = PeerSpec { name: None, address: from.address() };
-                process.bootstrap.called_by(host.clock.read(self.now), member);
+                process.bootstrap.record_caller(host.clock.read(self.now), member);
                 Loss::Down
             }
             Process::Down | Process::Opening => Loss::Down,
@@ -100,13 +100,13 @@ impl<A: App> World<A> {
 
     /// Puts a message into the inbox. Under a fault, an extra message may follow: an invalid one
     /// from a byzantine peer, or one from a foreign peer (a node of another cluster).
-    fn message_arrived(&mut self, copy: CopyId, from: Machine, to: Machine, message: Message) {
+    fn enqueue_message(&mut self, copy: CopyId, from: Machine, to: Machine, message: Message) {
         let host = &mut self.hosts[to];
         let Process::Running(running) = &mut host.process else { return };
         let foreign = host
             .faults
             .has_foreign_peer
-            .then(|| foreign_peer::frame_like(running.cluster, &message, &mut host.rng));
+            .then(|| foreign_peer::foreign_frame(running.cluster, &message, &mut host.rng));
         let invalid = if host.faults.has_byzantine_peer {
             byzantine_peer::invalid_message(&message, running.replica.raft(), &mut host.rng)
         } else {
@@ -118,7 +118,7 @@ impl<A: App> World<A> {
             encode_frame(running.cluster, &invalid, &mut frame);
             match running.decoder.decode(&mut frame) {
                 Ok(Some((_, invalid))) => {
-                    if TERM_JUMP < invalid.term.0 {
+                    if TERM_JUMP_MAX < invalid.term.0 {
                         self.marks.hit(Mark::AbsurdTermArrived);
                     }
                     running.inbox.messages.push((copy, from, invalid));
@@ -140,7 +140,7 @@ impl<A: App> World<A> {
             return;
         }
         if running.busy_until <= now {
-            return self.pass(machine);
+            return self.run_pass(machine);
         }
         running.is_pass_scheduled = true;
         let at = running.busy_until;
@@ -148,7 +148,7 @@ impl<A: App> World<A> {
     }
 
     /// Runs a pass that was postponed, for example because the thread was busy.
-    pub(in crate::world) fn scheduled_pass(&mut self, machine: Machine) {
+    pub(in crate::world) fn run_scheduled_pass(&mut self, machine: Machine) {
         if let Some(running) = self.hosts[machine].running_mut() {
             running.is_pass_scheduled = false;
             self.request_pass(machine);
@@ -157,7 +157,7 @@ impl<A: App> World<A> {
 
     /// Handles the raft timer: runs a pass if the replica's deadline has come, and otherwise sets
     /// the timer again.
-    pub(in crate::world) fn raft_wake(&mut self, machine: Machine) {
+    pub(in crate::world) fn on_raft_timer(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
@@ -176,11 +176,11 @@ impl<A: App> World<A> {
 
     /// Runs one pass: the replica processes everything that has arrived, and then the work that it
     /// requests is carried out.
-    pub(super) fn pass(&mut self, machine: Machine) {
+    pub(super) fn run_pass(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
-        let takes = host.rng.span(Duration::from_micros(3), Duration::from_micros(60));
+        let takes = host.rng.uniform_duration(Duration::from_micros(3), Duration::from_micros(60));
         let Some(running) = host.running_mut() else { return };
         running.busy_until = now + takes;
         let mut inbox = std::mem::take(&mut running.inbox);
@@ -264,7 +264,7 @@ impl<A: App> World<A> {
             });
         }
         for (_, ended) in work.transfers {
-            self.transfer_ended(machine, ended.is_ok());
+            self.on_transfer_end(machine, ended.is_ok());
         }
         if let Some(why) = work.restore_error {
             return self.fail(machine, Exit::Restore(why));
@@ -279,7 +279,7 @@ impl<A: App> World<A> {
                 return self.stop_replica(machine);
             }
         }
-        self.note_leader(machine);
+        self.resume_waiting_calls(machine);
         self.schedule_raft_wake(machine);
     }
 
@@ -300,7 +300,7 @@ impl<A: App> World<A> {
         self.run_log(machine);
     }
 
-    fn transfer_ended(&mut self, machine: Machine, succeeded: bool) {
+    fn on_transfer_end(&mut self, machine: Machine, succeeded: bool) {
         self.marks.hit(if succeeded { Mark::TransferDone } else { Mark::TransferFailed });
         let host = &self.hosts[machine];
         if host.running().is_some_and(|running| running.restart_after.is_some()) {
@@ -314,7 +314,7 @@ impl<A: App> World<A> {
 
     /// If the leader has changed, resumes the calls (requests in progress) that were waiting for a
     /// new leader.
-    fn note_leader(&mut self, machine: Machine) {
+    fn resume_waiting_calls(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let leader = running.replica.raft().leader();
         if leader == running.leader {
@@ -342,7 +342,7 @@ impl<A: App> World<A> {
         if at < running.wake_at {
             let delay = match delay_max.is_zero() {
                 true => Duration::ZERO,
-                false => host.rng.span(Duration::ZERO, delay_max),
+                false => host.rng.uniform_duration(Duration::ZERO, delay_max),
             };
             let Some(running) = host.running_mut() else { return };
             running.wake_at = at + delay;

@@ -53,7 +53,7 @@ impl<A: App> World<A> {
     }
 
     /// Handles the answer of a cluster to the operator.
-    pub(super) fn operator_answered(&mut self, cluster: Cluster, answer: &A::Answer) {
+    pub(super) fn on_operator_answer(&mut self, cluster: Cluster, answer: &A::Answer) {
         if A::classify(answer) == AnswerKind::Answered {
             self.progress[usize::from(cluster.0)].knows_its_keys = true;
         }

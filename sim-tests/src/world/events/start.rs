@@ -47,7 +47,7 @@ impl<A: App> World<A> {
 
     /// The process has read its data directory. If the directory belongs to a cluster, the node
     /// runs. Otherwise the process looks for its peers.
-    pub(in crate::world) fn opened(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_opening(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let dir = match host.open_dir(machine, fresh_id(machine, host.wipes)) {
             Ok(dir) => dir,
@@ -79,10 +79,10 @@ impl<A: App> World<A> {
         };
         self.hosts[machine].process = Process::Forming(Box::new(forming));
         self.emit_on(machine, MachineEvent::Started { node: id, recovered: None });
-        if flags == StartFlags::Peers && self.founders(machine).next().is_none() {
+        if flags == StartFlags::Peers && self.other_founders(machine).next().is_none() {
             return self.form_alone(machine);
         }
-        self.bootstrap_wake(machine);
+        self.advance_bootstrap(machine);
     }
 
     /// A node starts on a data directory that belongs to a cluster.
@@ -141,7 +141,7 @@ impl<A: App> World<A> {
         }
         self.emit_on(machine, MachineEvent::Started { node: id, recovered: Some(&found) });
         self.run_log(machine);
-        self.pass(machine);
+        self.run_pass(machine);
     }
 
     /// Reads the log and the snapshots. `None` if the process has exited or an invariant was
@@ -186,7 +186,7 @@ impl<A: App> World<A> {
 
     /// The `--peers` with which an operator starts the process.
     fn peer_list(&self, machine: Machine) -> Vec<PeerSpec> {
-        let mut peers: Vec<String> = self.founders(machine).map(Machine::address).collect();
+        let mut peers: Vec<String> = self.other_founders(machine).map(Machine::address).collect();
         match self.hosts[machine].faults.peer_list_error {
             None => {}
             Some(PeerListError::Missing) => drop(peers.pop()),
@@ -200,7 +200,7 @@ impl<A: App> World<A> {
     }
 
     /// The initial members of this machine's cluster, except the machine itself.
-    fn founders(&self, machine: Machine) -> impl Iterator<Item = Machine> + use<A> {
+    fn other_founders(&self, machine: Machine) -> impl Iterator<Item = Machine> + use<A> {
         let founders = self.plan.initial_members_of(self.plan.cluster_of(machine));
         founders.filter(move |other| *other != machine)
     }

@@ -140,12 +140,12 @@ impl<A: App> World<A> {
             return self.restart(machine, down);
         }
         if matches!(exit, Exit::Damage(_)) && wrong_file.is_none() {
-            return self.disk_was_damaged(machine);
+            return self.maybe_replace_disk(machine);
         }
         // A supervisor restarts the process if a restart may help.
         if matches!(exit, Exit::Storage(_) | Exit::Restore(_)) {
             let rng = &mut self.hosts[machine].rng;
-            let after = rng.span(Duration::from_millis(200), Duration::from_secs(2));
+            let after = rng.uniform_duration(Duration::from_millis(200), Duration::from_secs(2));
             self.restart(machine, after);
         }
     }
@@ -292,7 +292,8 @@ impl<A: App> World<A> {
         self.drop_calls(machine);
         for other in self.plan.peers(machine) {
             if self.network.is_open(machine, other) && self.network.is_open(other, machine) {
-                let after = self.rng.span(Duration::from_millis(1), Duration::from_millis(30));
+                let after =
+                    self.rng.uniform_duration(Duration::from_millis(1), Duration::from_millis(30));
                 self.send_packet(
                     after,
                     Packet::PeerDown { to: other, down_machine: machine, node },
@@ -302,7 +303,7 @@ impl<A: App> World<A> {
     }
 
     /// Tells the node on machine `to` that the process of a peer has ended.
-    pub(super) fn peer_down(&mut self, to: Machine, down_machine: Machine, node: NodeId) {
+    pub(super) fn on_peer_down(&mut self, to: Machine, down_machine: Machine, node: NodeId) {
         if !self.hosts[down_machine].is_up()
             && let Some(running) = self.hosts[to].running_mut()
         {

@@ -43,7 +43,7 @@ impl<A: App> World<A> {
             && let Some(job) = running.log_writer.segment_job(local)
         {
             running.segment_job = Some(job);
-            let takes = host.disk.draw_call_time() * 2;
+            let takes = host.disk.random_call_duration() * 2;
             self.schedule_disk_call(machine, takes, ProcessEvent::SegmentDone);
         }
         self.begin_removal(machine);
@@ -56,7 +56,7 @@ impl<A: App> World<A> {
             let has_vote =
                 writes.iter().any(|it| it.hard_state.is_some_and(|it| it.vote.is_some()));
             running.log.writing = Some(writes);
-            let takes = host.disk.draw_call_time();
+            let takes = host.disk.random_call_duration();
             if has_vote && self.plan.settings.election_timeout_min < takes {
                 self.marks.hit(Mark::SlowVote);
             }
@@ -69,7 +69,7 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(in crate::world) fn log_wake(&mut self, machine: Machine) {
+    pub(in crate::world) fn on_log_timer(&mut self, machine: Machine) {
         let now = self.now;
         if let Some(running) = self.hosts[machine].running_mut()
             && running.log.wake_at.is_some_and(|at| at <= now)
@@ -80,7 +80,7 @@ impl<A: App> World<A> {
     }
 
     /// Runs the log thread's current storage call, whose simulated duration has now elapsed.
-    pub(in crate::world) fn log_done(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_log_write(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
@@ -88,7 +88,7 @@ impl<A: App> World<A> {
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRIES_WITHIN < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };
-        let writes = running.log.writing.take().expect("a call was running");
+        let writes = running.log.writing.take().expect("a log write is in progress");
         let has_writes = !writes.is_empty();
         let result = match running.log_writer.work(local, writes, false) {
             Ok(result) => result,
@@ -98,7 +98,7 @@ impl<A: App> World<A> {
             self.marks.hit(Mark::LogSyncedWithoutSnapshots);
         }
         if had_room && has_writes && result.written.is_none() {
-            let what = format!("the log of {machine} waits for space, but it has space");
+            let what = format!("{machine} waits for disk space although its log has room");
             return self.break_rule(Rule::I22, what);
         }
         for input in &result.inputs {
@@ -123,12 +123,12 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(in crate::world) fn segment_done(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_segment_job(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
         let Some(running) = host.running_mut() else { return };
-        let job = running.segment_job.take().expect("a segment was being made");
+        let job = running.segment_job.take().expect("a segment job is in progress");
         running.log_writer.adopt(local, job.run());
         running.log.segment_job_ended = true;
         self.run_log(machine);
@@ -142,14 +142,14 @@ impl<A: App> World<A> {
             && let Some(job) = running.log_writer.removal()
         {
             running.removal_job = Some(job);
-            let takes = host.disk.draw_call_time();
+            let takes = host.disk.random_call_duration();
             self.schedule_disk_call(machine, takes, ProcessEvent::RemovalDone);
         }
     }
 
-    pub(in crate::world) fn removal_done(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_removal(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        let job = running.removal_job.take().expect("files were being removed");
+        let job = running.removal_job.take().expect("a removal job is in progress");
         // Ignore errors: the next job retries the files that could not be removed.
         let _ = running.remover.run(job);
         self.begin_removal(machine);
@@ -157,14 +157,14 @@ impl<A: App> World<A> {
 
     pub(super) fn schedule_snapshot_step(&mut self, machine: Machine, syncs: bool) {
         let host = &mut self.hosts[machine];
-        let sync = if syncs { host.disk.draw_call_time() } else { Duration::ZERO };
+        let sync = if syncs { host.disk.random_call_duration() } else { Duration::ZERO };
         let takes = sync
             + host.faults.disk_delay
-            + host.rng.span(Duration::from_micros(20), Duration::from_micros(400));
+            + host.rng.uniform_duration(Duration::from_micros(20), Duration::from_micros(400));
         self.schedule_disk_call(machine, takes, ProcessEvent::SnapshotStep);
     }
 
-    pub(in crate::world) fn snapshot_step(&mut self, machine: Machine) {
+    pub(in crate::world) fn run_snapshot_step(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let Some(mut job) = running.snapshot_job.take() else { return };
         let position = job.position;
@@ -192,11 +192,11 @@ impl<A: App> World<A> {
     pub(super) fn schedule_snapshot_read(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let takes = host.faults.disk_delay
-            + host.rng.span(Duration::from_micros(20), Duration::from_micros(400));
+            + host.rng.uniform_duration(Duration::from_micros(20), Duration::from_micros(400));
         self.schedule_on(machine, takes, ProcessEvent::SnapshotRead);
     }
 
-    pub(in crate::world) fn snapshot_read(&mut self, machine: Machine) {
+    pub(in crate::world) fn finish_snapshot_read(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let Some(job) = running.read_jobs.pop_front() else { return };
         let input = match job {

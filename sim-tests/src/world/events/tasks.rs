@@ -99,7 +99,7 @@ impl<A: App> World<A> {
     }
 
     /// Records the result of a step, if a task still waits for it.
-    pub(super) fn task_step_ended(&mut self, id: CallId, result: CallInput<A>) {
+    pub(super) fn record_task_result(&mut self, id: CallId, result: CallInput<A>) {
         let Some(active) = self.tasks.get_mut(&id) else { return };
         active.input = match result {
             CallInput::Proposed(Outcome::Applied { .. }) => TaskInput::Done,
@@ -144,7 +144,7 @@ impl<A: App> World<A> {
         timeout: Duration,
     ) {
         let Route::Arrives { after, again, .. } = self.network.route(self.now, from, to, 0) else {
-            return self.forward_lost(from, call, to);
+            return self.on_forward_lost(from, call, to);
         };
         if again.is_some() {
             self.marks.hit(Mark::TaskRequestDuplicated);
@@ -161,7 +161,7 @@ impl<A: App> World<A> {
     fn ask_as_operator(&mut self, id: CallId, to: Machine, request: A::Request, timeout: Duration) {
         let host = &self.hosts[to];
         if host.running().is_none() || self.now < host.paused_until {
-            return self.task_step_ended(id, CallInput::NothingSent);
+            return self.record_task_result(id, CallInput::NothingSent);
         }
         let deadline = self.local_time(to) + timeout;
         self.begin_call(to, request, deadline, 0, Caller::Task(id));

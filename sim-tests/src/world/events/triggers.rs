@@ -43,7 +43,7 @@ impl<A: App> World<A> {
                     }
                     self.crash_and_restart(machine, down, after_disk_ops, loss);
                 }
-                TriggeredFault::Rot(rot) => self.rot(machine, rot, FileKind::Snapshot),
+                TriggeredFault::Rot(rot) => self.inject_rot(machine, rot, FileKind::Snapshot),
                 TriggeredFault::Pause(lasts) => {
                     // Count the pause as a fault, so that it ends a calm period even if it is over
                     // before the next check (see `checks_between_faults.rs`).

@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
-    pub(in crate::world) fn upkeep(&mut self) {
+    pub(in crate::world) fn run_upkeep(&mut self) {
         for machine in self.plan.machines() {
             if 1 < self.plan.clusters {
                 self.start_leader_tasks(machine);
@@ -31,7 +31,7 @@ impl<A: App> World<A> {
                 continue;
             }
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
-            let commands = A::due(state, &self.plan, local, term, applied);
+            let commands = A::due_commands(state, &self.plan, local, term, applied);
             if commands.is_empty() {
                 continue;
             }

@@ -390,7 +390,7 @@ impl Operation {
             tag @ (1 | 10) => {
                 let value_length = reader.varint("value length")?;
                 let key = read_key(reader)?;
-                let value = reader.bytes(length_of(value_length), "value")?;
+                let value = reader.bytes(saturating_usize(value_length), "value")?;
                 Ok(match tag {
                     1 => Operation::Put { key, value },
                     _ => Operation::Rewrite { key, value: Some(value) },
@@ -521,19 +521,19 @@ fn read_key_or_empty(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
 
 fn read_at_most(reader: &mut Reader<'_>, bytes_max: usize) -> Result<Bytes, Malformed> {
     let length = reader.varint("key length")?;
-    if bytes_max < length_of(length) {
+    if bytes_max < saturating_usize(length) {
         return Err(reader.malformed(format_args!("key of {length} bytes, 1 to 4096 are allowed")));
     }
-    reader.bytes(length_of(length), "key")
+    reader.bytes(saturating_usize(length), "key")
 }
 
 fn read_bytes(reader: &mut Reader<'_>, field: &str) -> Result<Bytes, Malformed> {
     let length = reader.varint(field)?;
-    reader.bytes(length_of(length), field)
+    reader.bytes(saturating_usize(length), field)
 }
 
 /// Converts a length to `usize`, saturating: a length that does not fit exceeds any buffer anyway.
-fn length_of(length: u64) -> usize {
+fn saturating_usize(length: u64) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }
 

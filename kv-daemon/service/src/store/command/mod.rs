@@ -25,7 +25,7 @@ pub use self::encoding::DEPTH_MAX;
 pub(crate) use self::encoding::{COMPACT, TRANSACTION, decode_compact, encode_compact};
 use crate::key_range::KeyRange;
 use crate::request::{
-    Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS, TransactionResult,
+    Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS_RANGE, TransactionResult,
 };
 use crate::store::answers::{KeepValues, encode_with_retry_key};
 use crate::store::ownership::WrongCluster;
@@ -259,7 +259,7 @@ impl From<Refusal> for Reason {
 impl Command {
     /// Makes the transaction for a put or delete; `None` for other requests.
     pub fn of(request: &Request) -> Option<Command> {
-        let (compares, operation, read) = parts_of(request)?;
+        let (compares, operation, read) = transaction_parts(request)?;
         Some(Command { compares, then: vec![operation], otherwise: Vec::from_iter(read) })
     }
 
@@ -267,7 +267,7 @@ impl Command {
     /// other requests. Needs fewer allocations than [`of`](Command::of) and
     /// [`encode`](Command::encode).
     pub fn encode_request(request: &Request) -> Option<Bytes> {
-        let (compares, operation, read) = parts_of(request)?;
+        let (compares, operation, read) = transaction_parts(request)?;
         let command =
             encoding::encode_lists(&compares, std::slice::from_ref(&operation), read.as_slice());
         Some(match request.retry_key() {
@@ -323,7 +323,8 @@ impl Command {
         let size = length.max(measured.estimated_bytes) - measured.largest_value;
         if TRANSACTION_BYTES_MAX < size {
             return Err(Reason::invalid(format!(
-                "a transaction has at most 8 MiB besides its largest value, this one has {size} bytes"
+                "a transaction may have at most 8 MiB, not counting its largest value; \
+                 this one has {size} bytes"
             )));
         }
         self.check_branches().map(drop)
@@ -442,9 +443,9 @@ impl Command {
                         None
                     }
                     Operation::Expire { expiry: Expiry::After { ttl_ms }, .. }
-                        if !TTL_MS.contains(ttl_ms) =>
+                        if !TTL_MS_RANGE.contains(ttl_ms) =>
                     {
-                        return Err(Reason::invalid("a time to live is 1 second to 10 years"));
+                        return Err(Reason::invalid("a time to live must be 1 second to 10 years"));
                     }
                     Operation::Delete(_)
                     | Operation::Get(_)
@@ -491,7 +492,7 @@ pub fn routing_key(range: &KeyRange) -> Option<&[u8]> {
 
 /// Splits a put or delete into the parts of a transaction: the compares, the write, and the read to
 /// execute if a compare does not hold. `None` for other requests.
-fn parts_of(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operation>)> {
+fn transaction_parts(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operation>)> {
     let (key, condition, operation) = match request {
         Request::Put { key, value, condition } => {
             (key, condition, Operation::Put { key: key.clone(), value: value.clone() })

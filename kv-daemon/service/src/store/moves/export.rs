@@ -87,7 +87,7 @@ impl Store {
     pub(super) fn apply_export(&mut self, id: &MoveId, step: ExportStep) {
         match step {
             ExportStep::Begin { slots, epoch } => {
-                let tied = self.slots_tied_by_leases();
+                let tied = self.slots_pinned_by_leases();
                 let lease_of = |slot| tied.get(&slot).copied();
                 self.change_ownership(None, |it| it.begin_export(id, &slots, epoch, lease_of));
                 if self.export_state(id).is_some_and(ExportState::is_open) {
@@ -98,7 +98,7 @@ impl Store {
             }
             ExportStep::Freeze => {
                 // More keys may have been attached to a lease since the export began.
-                let (tied, slots) = (self.slots_tied_by_leases(), self.exported_slots(id));
+                let (tied, slots) = (self.slots_pinned_by_leases(), self.exported_slots(id));
                 self.change_ownership(None, |it| match slots.iter().find_map(|it| tied.get(it)) {
                     Some(lease) => it.cancel(id, CancelReason::Lease(*lease)),
                     None => it.freeze(id),
@@ -168,7 +168,7 @@ impl Store {
                 (lease.clone(), self.leases.keys(number).cloned().collect())
             };
             piece.ending = Some(Ending {
-                slots: ownership.exported(id),
+                slots: ownership.exported_slots(id),
                 leases: self.leases_in(&slots).map(with_keys).collect(),
                 digest: digest_at_begin ^ changed.digest_change,
             });
@@ -190,7 +190,7 @@ impl Store {
     }
 
     fn exported_slots(&self, id: &MoveId) -> BTreeSet<Slot> {
-        let exported = self.ownership.iter().flat_map(|ownership| ownership.exported(id));
+        let exported = self.ownership.iter().flat_map(|ownership| ownership.exported_slots(id));
         exported.map(|(slot, _)| slot).collect()
     }
 
@@ -207,7 +207,7 @@ impl Store {
     /// The slots that cannot move, each with the id of a lease that prevents it. A lease is renewed
     /// in only one cluster, so all its keys must stay in that cluster. Therefore, if a lease has a
     /// key outside the slot of its routing key, neither slot can move.
-    fn slots_tied_by_leases(&self) -> BTreeMap<Slot, u64> {
+    fn slots_pinned_by_leases(&self) -> BTreeMap<Slot, u64> {
         let mut tied = BTreeMap::new();
         let Some(ownership) = &self.ownership else { return tied };
         for (number, lease) in self.leases.with_ids() {

@@ -79,7 +79,7 @@ impl fmt::Display for ImportProblem {
                 write!(f, "a value is too large for the destination; raise its --max-value-size")
             }
             ImportProblem::LeaseExists(id) => {
-                write!(f, "both clusters have a lease {id}; revoke one of them, or let it end")
+                write!(f, "both clusters have a lease with id {id}; revoke one, or let it expire")
             }
             ImportProblem::Corrupt => write!(f, "the copy differs from the data of the source"),
         }
@@ -147,7 +147,7 @@ impl Store {
         for (key, record) in records {
             // After the first pass over all keys, a record may replace an earlier copy. Remove that
             // copy first.
-            if next.has_all_keys() {
+            if next.is_past_first_pass() {
                 digest ^= self.digest_of_key(key.as_bytes());
                 self.remove_hidden(key.as_bytes());
             }

@@ -42,7 +42,7 @@ pub(crate) const MOVE: u8 = 11;
 /// The maximum number of keys that one [`MoveCommand::Drop`] scans, and the maximum that it drops.
 /// Each limit corresponds to about half a millisecond, during which reads wait.
 const DROP_VISITED_MAX: usize = 10_000;
-const DROPPED_MAX: usize = 500;
+const DROPPED_KEYS_MAX: usize = 500;
 
 /// How far the revision rises when a cluster takes over slots from a forgotten (permanently lost)
 /// cluster. That cluster's revision is unknown, so the jump must be large enough that no earlier
@@ -229,7 +229,7 @@ impl Store {
             if ownership.state_of(key.as_bytes()) == SlotState::Dropping {
                 outdated.push(key.clone());
             }
-            if visited == DROP_VISITED_MAX || outdated.len() == DROPPED_MAX {
+            if visited == DROP_VISITED_MAX || outdated.len() == DROPPED_KEYS_MAX {
                 self.moves.dropped_up_to = Some(key.clone());
                 break;
             }

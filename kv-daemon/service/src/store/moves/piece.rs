@@ -12,7 +12,7 @@ use carp::Slot;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::request::{KEY_BYTES_MAX, TTL_MS, VALUE_BYTES_MAX};
+use crate::request::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::store::Store;
 use crate::store::answers::{AnswerPosition, StoredAnswers, is_retry_key};
 use crate::store::leases::Lease;
@@ -83,7 +83,7 @@ pub(super) type MovedLease = (Lease, Vec<Key>);
 
 impl Cursor {
     /// Whether all keys have been sent once, so that only changes follow.
-    pub fn has_all_keys(&self) -> bool {
+    pub fn is_past_first_pass(&self) -> bool {
         matches!(self.0, Position::Changes { .. })
     }
 }
@@ -92,10 +92,10 @@ impl Piece {
     /// Whether the data is within the store's limits, and `is_moving` is true for all its keys.
     pub fn is_valid(&self, is_moving: impl Fn(&Key) -> bool) -> bool {
         let is_valid = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
-            stored.is_possible_at(self.revision)
+            stored.is_valid_at(self.revision)
                 && stored.version <= MOVED_COUNTER_MAX
                 && stored.value.len() as u64 <= VALUE_BYTES_MAX
-                && ttl_ms.is_none_or(|ttl_ms| TTL_MS.contains(&ttl_ms))
+                && ttl_ms.is_none_or(|ttl_ms| TTL_MS_RANGE.contains(&ttl_ms))
         };
         let mut leases = self.ending.iter().flat_map(|ending| &ending.leases);
         self.revision <= MOVED_COUNTER_MAX
@@ -108,7 +108,7 @@ impl Piece {
 }
 
 pub(super) fn is_valid_lease((lease, keys): &MovedLease) -> bool {
-    lease.id != 0 && TTL_MS.contains(&lease.ttl_ms) && keys.iter().all(is_key)
+    lease.id != 0 && TTL_MS_RANGE.contains(&lease.ttl_ms) && keys.iter().all(is_key)
 }
 
 fn is_key(key: &Key) -> bool {

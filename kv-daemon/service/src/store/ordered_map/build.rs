@@ -50,7 +50,7 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
         self.finish_leaf();
         let mut level = self.leaves;
         while 1 < level.len() {
-            level = level_above(level);
+            level = build_parent_level(level);
         }
         let (_, root) = level.remove(0);
         OrderedMap { root, len }
@@ -64,7 +64,7 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
 
 /// Builds the level above these nodes: as few inner nodes as possible, with the children spread
 /// evenly among them.
-fn level_above<K, V, const WIDTH: usize>(
+fn build_parent_level<K, V, const WIDTH: usize>(
     nodes: Vec<(K, Node<K, V, WIDTH>)>,
 ) -> Vec<(K, Node<K, V, WIDTH>)> {
     let (count, inner_count) = (nodes.len(), nodes.len().div_ceil(WIDTH));

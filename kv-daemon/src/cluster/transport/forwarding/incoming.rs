@@ -29,7 +29,7 @@ const IN_PROGRESS_MAX: usize = 4096;
 /// How many forwarding connections one peer may have open.
 const CONNECTIONS_MAX: usize = 4;
 /// How long a peer may pause in the middle of a request.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const MID_REQUEST_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The maximum total size of the answers queued for one connection.
 const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
@@ -81,7 +81,7 @@ impl Shared {
             let is_within_request = !buffer.is_empty();
             let chunk = tokio::select! {
                 chunk = body.next() => chunk,
-                () = sleep(PAUSE_MAX), if is_within_request => break false,
+                () = sleep(MID_REQUEST_PAUSE_MAX), if is_within_request => break false,
                 _ = stopping.wait_for(|stop| *stop) => break false,
             };
             match chunk {
@@ -101,7 +101,7 @@ impl Shared {
         };
         if closed_by_peer {
             debug!("the connection with forwarded requests from {sender} ended");
-            self.connection_broke(&self.peer(sender));
+            self.handle_broken_connection(&self.peer(sender));
         }
         // Wait for the requests in progress before `_close` ends the response: their answers may
         // still reach the sender.
@@ -123,7 +123,7 @@ impl Shared {
         let forwarded = read_request(frame)?;
         let link = self.link_to(sender).reversed();
         if forwarded.link != link {
-            return Err(format!("a frame on {}, expected {link}", forwarded.link));
+            return Err(format!("a frame has the link {}, expected {link}", forwarded.link));
         }
         let request = decode_request(&forwarded.request).map_err(|fault| fault.to_string())?;
         let id = forwarded.id;

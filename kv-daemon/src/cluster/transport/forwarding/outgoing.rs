@@ -93,7 +93,7 @@ pub(in crate::cluster::transport) async fn forward(
     if requests.queue.push(queued, bytes).is_err() {
         return Forwarded::NothingSent;
     }
-    shared.start(peer, task);
+    shared.ensure_task_started(peer, task);
     tokio::select! {
         biased;
         // An error is not expected: the sender in `callers` is dropped only after it has sent an
@@ -226,16 +226,16 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
         .header(CONTENT_TYPE, FRAMES)
         .body(endless_body(body));
     let Ok(mut request) = request else {
-        return peer.failed("its address is not valid in an HTTP header");
+        return peer.record_failure("its address is not valid in an HTTP header");
     };
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
 
     let accepted = timeout(ACCEPT_TIMEOUT, drive(&mut connection, sender.send_request(request)));
     let response = match accepted.await {
         Ok(Ok(Ok(response))) => response,
-        Ok(Ok(Err(error))) => return peer.failed(&error.to_string()),
-        Ok(Err(error)) => return peer.failed(&error),
-        Err(_) => return peer.failed("no answer in time"),
+        Ok(Ok(Err(error))) => return peer.record_failure(&error.to_string()),
+        Ok(Err(error)) => return peer.record_failure(&error),
+        Err(_) => return peer.record_failure("no answer in time"),
     };
     let status = response.status();
     let mut body = response.into_body();
@@ -244,7 +244,7 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
         let detail = detail.ok().and_then(Result::ok).unwrap_or_default();
         return peer.record_error(PeerError::from_response(status, detail));
     }
-    peer.reachability.succeeded();
+    peer.reachability.record_success();
     requests.queue.set_readable(true);
 
     let mut buffer = BytesMut::new();
@@ -276,5 +276,5 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
         }
     }
     peer.errors.fetch_add(1, Ordering::Relaxed);
-    shared.connection_broke(peer);
+    shared.handle_broken_connection(peer);
 }

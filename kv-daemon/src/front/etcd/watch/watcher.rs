@@ -13,10 +13,10 @@ use futures_util::stream::{self, AbortHandle, BoxStream};
 use tokio::time::timeout;
 
 use crate::connection::allowance::Reservation;
-use crate::front::etcd::call::{Call, MEMORY_INTERVAL};
+use crate::front::etcd::call::{Call, MEMORY_RETRY_INTERVAL};
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
-use crate::front::etcd::errors::{canceled, of_reason};
+use crate::front::etcd::errors::{canceled, from_reason};
 use crate::front::etcd::keys::RESPONSE_BYTES_MAX;
 use crate::watches::OpenWatch;
 use kv_proto::event::EventType;
@@ -48,7 +48,7 @@ pub struct Watcher {
     watch: Watch,
     open: Arc<OpenWatch>,
     /// Set while memory is short: the bytes that the next events need, and when the wait began.
-    waits_for_memory: Option<(usize, Instant)>,
+    memory_wait: Option<(usize, Instant)>,
     /// Ends the stream of wake-ups that [`Watcher::open`] returned.
     stop_waking: AbortHandle,
     _memory: Reservation,
@@ -89,7 +89,7 @@ impl Watcher {
         context.check_range_access(&range)?;
         let ownership = context.serving()?.store.ownership();
         if let Some(moved) = ownership.and_then(|it| it.redirect(routing_key(&range)?)) {
-            return Err(of_reason(Reason::Moved(Box::new(moved))));
+            return Err(from_reason(Reason::Moved(Box::new(moved))));
         }
         if context.allowance.is_almost_full() {
             return Err(context.no_memory());
@@ -118,7 +118,7 @@ impl Watcher {
             wants_fragments: request.fragment,
             watch: Watch::from(range, EventId { revision: start, number: 0 }),
             open,
-            waits_for_memory: None,
+            memory_wait: None,
             stop_waking,
             _memory: memory,
         };
@@ -132,13 +132,13 @@ impl Watcher {
             return Err(Status::NO_LEADER);
         }
         let mut reservation = call.context.allowance.empty_reservation();
-        if let Some((bytes, since)) = self.waits_for_memory
+        if let Some((bytes, since)) = self.memory_wait
             && !reservation.resize(bytes)
         {
             if call.context.shared.limits.write_timeout < since.elapsed() {
                 return Err(call.context.no_memory());
             }
-            return match timeout(MEMORY_INTERVAL, call.transport.canceled()).await {
+            return match timeout(MEMORY_RETRY_INTERVAL, call.transport.canceled()).await {
                 Ok(()) => Err(canceled()),
                 Err(_) => Ok(self.rewind(self.watch.next().revision)),
             };
@@ -161,14 +161,14 @@ impl Watcher {
         let Some(first) = events.first() else { return Ok(Position::Before(next)) };
         let bytes = events.iter().map(size).sum();
         if RESPONSE_BYTES_MAX < bytes && 1 < events.len() && !self.wants_fragments {
-            let cancel_reason = "one revision has more than 256 MiB; watch with `fragment`".into();
+            let cancel_reason = "one revision exceeds 256 MiB; watch with `fragment`".into();
             return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
         // Reserve all the memory at once. Watches that reserved it in parts could deadlock.
         let bytes =
             if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
-        self.waits_for_memory = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
-        if self.waits_for_memory.is_some() {
+        self.memory_wait = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
+        if self.memory_wait.is_some() {
             // Drop the events while waiting for memory, and read them again later.
             return Ok(self.rewind(first.id.revision));
         }

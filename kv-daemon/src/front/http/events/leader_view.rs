@@ -13,7 +13,7 @@ use crate::cluster::discovery;
 use crate::node::{KvNode, Serving};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
-const FRESH_FOR: Duration = Duration::from_millis(200);
+const CACHE_DURATION: Duration = Duration::from_millis(200);
 /// How long streams wait for the leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -24,15 +24,15 @@ pub struct LeaderView(Mutex<Option<(Instant, Value)>>);
 impl LeaderView {
     /// Overwrites the fields about members in this node's `status` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
-    pub async fn complete(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
+    pub async fn merge_into(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
         let own = serving.handle.status();
         let leader = own.leader().filter(|_| !own.leads());
         let Some(leader) = leader.and_then(|id| own.core.membership.member(id)) else { return };
         let mut last = self.0.lock().await;
         let (_, answer) = match &mut *last {
-            Some(fresh) if fresh.0.elapsed() < FRESH_FOR => fresh,
+            Some(fresh) if fresh.0.elapsed() < CACHE_DURATION => fresh,
             stale => {
-                let answer = ask(node, &leader.address).await.unwrap_or_default();
+                let answer = fetch_status(node, &leader.address).await.unwrap_or_default();
                 stale.insert((Instant::now(), answer))
             }
         };
@@ -47,9 +47,10 @@ impl LeaderView {
 
 /// Fetches the leader's status. No token is sent: in a cluster that requires tokens, nodes
 /// authenticate each other with certificates.
-async fn ask(node: &KvNode, address: &str) -> Option<Value> {
+async fn fetch_status(node: &KvNode, address: &str) -> Option<Value> {
     let (tls, path) = (node.tls.nodes.as_deref(), "/cluster/status");
     let (body, headers) = (Bytes::new(), HeaderMap::new());
-    let answer = discovery::ask(address, tls, Method::GET, path, body, headers, ANSWER_TIMEOUT);
+    let answer =
+        discovery::send_request(address, tls, Method::GET, path, body, headers, ANSWER_TIMEOUT);
     serde_json::from_slice(&answer.await.ok()?.body).ok()
 }

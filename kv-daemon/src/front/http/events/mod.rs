@@ -120,7 +120,7 @@ impl Sampler {
             || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
         {
             let mut status = json!(status::cluster(node, serving));
-            api.event_streams.leader_view.complete(&mut status, node, serving).await;
+            api.event_streams.leader_view.merge_into(&mut status, node, serving).await;
             events.push(event("status", &status));
         }
         Some(events)

@@ -35,7 +35,7 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let bytes_max = context.node.value_bytes_max + BYTES_BESIDES_VALUE_MAX;
     let body = context.body(bytes_max).await?;
     let wrong = |why: String| {
-        Problem::invalid(format!("The body is not a request of another cluster: {why}."))
+        Problem::invalid(format!("The body is not a valid inter-cluster request: {why}."))
     };
     let request = remove_checksum(body.bytes.clone());
     let request = request.ok_or_else(|| wrong("its checksum is wrong".to_owned()))?;
@@ -73,6 +73,6 @@ async fn serve(
             let answer = answer.unwrap_or(Err(Reason::ShuttingDown));
             answer.map(Answer::Shard).map_err(Failure::without_outcome)
         }
-        (request, _) => shared.node.ask(request, deadline, origin).await,
+        (request, _) => shared.node.serve_request(request, deadline, origin).await,
     }
 }

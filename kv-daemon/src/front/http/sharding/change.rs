@@ -10,7 +10,7 @@ use warp::http::{HeaderValue, StatusCode};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, internal, parse_json};
 use crate::front::http::sharding::moves::make_change;
-use crate::front::http::sharding::require_ownership;
+use crate::front::http::sharding::require_shard_map;
 use crate::front::http::sharding::show::digest;
 use crate::node::RequestOrigin;
 use crate::sharding::change::{MapChange, first_map, refused};
@@ -64,7 +64,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     acceptance::check(&context.node.sharding.remote, &cluster, &map).await.map_err(map_refused)?;
     let slots_left = map.slots_left();
     let request = Request::SetMap { cluster, text: map.to_json().into() };
-    match context.node.ask(request, context.deadline, RequestOrigin::default()).await {
+    match context.node.serve_request(request, context.deadline, RequestOrigin::default()).await {
         Ok(Answer::MapSet { epoch, changed }) => {
             let body = json!({ "epoch": epoch, "changed": changed, "slots_left": slots_left });
             Ok(reply::json(StatusCode::OK, &body, context.pretty))
@@ -128,7 +128,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 /// or `unknown` with an `error`. The status is 200 even if the maps differ.
 pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let ours = ownership.shard_map();
     let mut clusters = vec![json!({
         "id": ownership.cluster(), "epoch": ours.epoch(), "agrees": true, "digest": digest(ours),

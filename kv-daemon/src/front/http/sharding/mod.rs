@@ -17,7 +17,7 @@ use crate::front::http::reply::Problem;
 use crate::front::http::request::{Refused, RequestContext};
 
 /// The shard map and the slots of this cluster; refuses the request if there is no map.
-fn require_ownership(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Refused> {
+fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Refused> {
     let serving = context.serving()?;
     serving.store.ownership().ok_or_else(|| {
         Problem::new(

@@ -8,7 +8,7 @@ use serde_json::json;
 use warp::http::StatusCode;
 
 use super::change::{CHANGE_BYTES_MAX, NewMember};
-use super::require_ownership;
+use super::require_shard_map;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, parse_json};
 use crate::sharding::change::{Changed, MapChange, change_map, newest_of};
@@ -67,7 +67,7 @@ pub async fn control(
     change: MapChange,
 ) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    require_ownership(&context)?;
+    require_shard_map(&context)?;
     make_change(context, change).await
 }
 
@@ -86,7 +86,7 @@ pub async fn limit(mut context: RequestContext<'_>) -> Result<Response, Refused>
 /// `GET /carp/moves`: the slots that still have to move, and what each cluster is doing.
 pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let ours = ownership.shard_map();
     let reports = clusters::reports(context.node, ours.members(), ours.epoch()).await;
     let map = newest_of(ours.clone(), reports.iter().flatten());
@@ -149,7 +149,7 @@ pub async fn make_change(
 
 /// The shard map member whose id is in the request path.
 fn member_of_path(context: &RequestContext<'_>) -> Result<Member, Refused> {
-    let ownership = require_ownership(context)?;
+    let ownership = require_shard_map(context)?;
     let name = kv_service::params::key(context.path_param).ok();
     let id = name.and_then(|name| MemberId::new(String::from_utf8_lossy(&name)));
     id.and_then(|id| ownership.shard_map().member(&id).cloned()).ok_or_else(|| {

@@ -15,7 +15,7 @@ use warp::http::{HeaderMap, HeaderValue, StatusCode};
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, bad_param};
-use crate::front::http::sharding::require_ownership;
+use crate::front::http::sharding::require_shard_map;
 use kv_client::headers::CLUSTER;
 use kv_service::store::SlotLoad;
 
@@ -31,7 +31,7 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let since = context.params.take_number("since")?;
     let format = context.params.take_text("format")?;
     context.refuse_more_params()?;
-    let condition = condition::of_headers(context.headers)?;
+    let condition = condition::from_headers(context.headers)?;
     if condition.if_match.is_some() {
         return Err(bad_param("`if-match` does not apply to this request; leave it out".into()));
     }
@@ -41,7 +41,7 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         // If the wait times out, the client's map is still current, so the answer is 304.
         let _ = tokio::time::timeout_at(context.deadline.into(), newer).await;
     }
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let (map, epoch) = (ownership.shard_map(), ownership.shard_map().epoch().0);
     let known = |wanted| condition::matches(&wanted, Some(epoch));
     let is_unchanged =
@@ -68,7 +68,7 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
 /// Array Routing Protocol).
 pub async fn text(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let map = ownership.shard_map();
     let table = MembershipTable {
         enabled: true,
@@ -113,7 +113,7 @@ pub async fn route(mut context: RequestContext<'_>) -> Result<Response, Refused>
     context.refuse_more_params_or_conditions()?;
     let key = key.filter(|key| !key.is_empty());
     let key = key.ok_or_else(|| bad_param("give the `key` to look up".to_owned()))?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let slot = ownership.shard_map().slot(&key);
     let mut body = slot_json(&ownership, slot);
     let hashed = hashed_part(&key);
@@ -125,7 +125,7 @@ pub async fn route(mut context: RequestContext<'_>) -> Result<Response, Refused>
 /// `GET /carp/slots/{n}`: which cluster owns a slot, and why.
 pub async fn slot(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let slot = context
         .path_param
         .parse()
@@ -150,7 +150,7 @@ pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused>
     }
     let top = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
     context.refuse_more_params_or_conditions()?;
-    let ownership = require_ownership(&context)?;
+    let ownership = require_shard_map(&context)?;
     let view = context.serving()?.store.view();
     let (keys, bytes) = (view.key_count(), view.bytes());
     // Visits every key, so it runs on a thread for blocking work.
@@ -270,7 +270,7 @@ fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
             format!("{first} has the highest score for slot {slot}")
         }
         _ => format!(
-            "{} has slot {slot} because each member gets its share with as few moves as possible",
+            "{} has slot {slot} to keep the shares balanced with the fewest moves",
             owner.id
         ),
     };
