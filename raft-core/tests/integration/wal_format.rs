@@ -139,11 +139,11 @@ fn pitfall_34_terms_stand_before_their_entries() {
     storage.write(&[install, entries(4, 3, 10, 10, 10)]).expect("a healthy disk");
 
     let batches = batches(&disk);
-    use RecordKind::{Entry, HardState, Mark, State, Truncate};
+    use RecordKind::{Entry, HardState, SnapshotMark, State, Truncate};
     assert_eq!(kinds(&batches[0]), [State, HardState, Entry], "forming");
     assert_eq!(kinds(&batches[1]), [], "an empty batch after forming");
     assert_eq!(kinds(&batches[2]), [Entry, Entry, HardState, Truncate, Entry, Entry]);
-    assert_eq!(kinds(&batches[3]), [Mark, HardState, Entry]);
+    assert_eq!(kinds(&batches[3]), [SnapshotMark, HardState, Entry]);
     let cut = &batches[2][3];
     assert_eq!(
         (cut.index, cut.term),
