@@ -283,7 +283,8 @@ fn slot_owners() {
     heavier.apply_plan(&plan).unwrap();
     check_owners(&cases[3], &owner_names(&heavier));
 
-    // A shard map only removes members without slots, but the planner accepts any list of members.
+    // `ShardMap` refuses to remove a member that still owns slots, so this case calls
+    // `plan::assign` directly, which accepts any list of members.
     assert_eq!(name(4), "from 4 equal: cluster-1 removed from the list");
     let remaining: Vec<&str> =
         cases[4]["members"].as_array().unwrap().iter().map(|m| text(&m["id"])).collect();

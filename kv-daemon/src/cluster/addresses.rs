@@ -45,7 +45,9 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
         }
         if let Some(address) = &new_address {
             let member = status.core.membership.member(node.me.node_id);
-            // The log of a new member may end before the entry that adds it.
+            // A new member may not have received the log entry that adds it yet, so it may be
+            // missing from its own membership. In that case it stops announcing once it knows a
+            // leader.
             if member.map_or(has_leader, |member| member.address == *address) {
                 log::info!("the cluster has recorded this node's new address, {address}");
                 new_address = None;

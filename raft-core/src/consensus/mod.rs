@@ -6,11 +6,12 @@
 //! source, a hashed map, or `storage`.
 //!
 //! Read [`event`] first (inputs and outputs), then `raft` (the term check), then the roles
-//! `follower`, `candidate`, `leader`. The other files: `log` (entries and cursors), `outbox` (the
-//! next write, and votes that wait for it), [`progress`] (what a leader knows about one follower),
-//! `loss_timer` (when to send again), [`quorum`] (majorities), `reads`, `transfer`, `snapshot`,
-//! `membership_change`, and [`invariants`]. Comments refer to Ongaro's Raft thesis by section, and
-//! to the numbered pitfalls in `docs/raft.md`.
+//! `follower`, `candidate`, `leader`. The other files: `log` (the entries, and the indexes up to
+//! which they are durable, committed and applied), `outbox` (the next write, and votes that wait
+//! for it), [`progress`] (what a leader knows about one follower), `loss_timer` (when to send
+//! again), [`quorum`] (majorities), `reads`, `transfer`, `snapshot`, `membership_change`, and
+//! [`invariants`]. Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls
+//! in `docs/raft.md`.
 
 mod candidate;
 pub mod event;

@@ -1,4 +1,5 @@
-//! Finds marks, the rare situations that some run has to reach, in the events of a run.
+//! Detects marks in the events of a run. A mark is a coverage goal: a rare situation that at least
+//! one run has to reach.
 //!
 //! Some situations appear in no event, such as a crash in the middle of a storage call. The
 //! simulated world notes those marks itself.
@@ -240,8 +241,8 @@ impl MarkDetector {
                     !asker_has_older_log && raft.leader().is_some(),
                 );
             }
-            // `prev` is 0 in the reply to an append of an older term, which says nothing about the
-            // log.
+            // Skip replies with `prev` 0: they refuse an append because its term is outdated, not
+            // because the logs differ.
             Body::AppendReply { result: AppendResult::Conflict { prev, .. } }
                 if Index::ZERO < *prev =>
             {

@@ -217,8 +217,9 @@ impl ClusterWatch {
                 Ended::Retry(why) => Error::Unavailable(format!("{server}: {why}")),
             };
             attempt += 1;
-            // Give up on a removed cluster only once it stops answering, because it may still have
-            // events that the watch has not received.
+            // Check whether the cluster has left the shard map only after all its servers have
+            // failed. As long as one answers, it may still have events that the watch has not
+            // received.
             if attempt % self.servers.list().len() == 0
                 && 1 < attempt
                 && !self.sync_with_map().await
@@ -346,9 +347,9 @@ impl ClusterWatch {
         true
     }
 
-    /// Extends a watch of a range to all members in the map of this server. Calling this after each
-    /// connect is enough to find every new member, because a server ends range watches whenever the
-    /// members change.
+    /// Fetches the shard map from `server`, and extends a range watch to every cluster (member) in
+    /// that map. Calling this after each connect is enough to find every new member, because a
+    /// server ends range watches whenever the members change.
     async fn watch_new_members(
         &mut self,
         server: &ServerUrl,

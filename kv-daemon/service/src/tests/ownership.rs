@@ -1,5 +1,6 @@
-//! Tests with several clusters: sharding commands, the store, and calls (a `Call` serves one client
-//! request). This node is n1 of cluster `a`, and there are 16 slots (groups of keys).
+//! Tests how the store and `Call` (which serves one client request) behave when a shard map divides
+//! the keys among several clusters. This node is n1 of cluster `a`, and there are 16 slots (groups
+//! of keys).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

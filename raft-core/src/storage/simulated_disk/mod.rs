@@ -2,10 +2,11 @@
 //! lose anything that was not made durable by `sync` and `sync_dir`.
 //!
 //! For file contents and for directory entries (*names*) it keeps two states: what a process sees,
-//! and what is durable. It can crash at random ([`SimulatedDisk::crash`]), or return the disks that
-//! a crash could leave now ([`SimulatedDisk::crash_images`]). It can stop after any operation, fail
-//! operations, block syncs, become full, and change stored bytes. The same seed and the same calls
-//! give the same bytes. It uses no clock, and waits only in a sync that a test blocks.
+//! and what is durable. It can crash with random data loss ([`SimulatedDisk::crash`]), or return
+//! copies of itself in the states that could result from a crash at this moment
+//! ([`SimulatedDisk::crash_images`]). It can stop after any operation, fail operations, block
+//! syncs, become full, and change stored bytes. The same seed and the same calls give the same
+//! bytes. It uses no clock, and waits only in a sync that a test blocks.
 //!
 //! ```text
 //! contents   bytes, and which of them are durable       crash    a random crash
@@ -205,8 +206,9 @@ impl SimulatedDisk {
         self.state().free = bytes;
     }
 
-    /// Exempts some files from the limit on free bytes, as if only the rest had a quota.
-    /// `FileKind::Snapshot` exempts snapshots; any other kind exempts all files except snapshots.
+    /// Lets some files be created and grow even when the disk is full (see
+    /// [`SimulatedDisk::set_free_bytes`]). `FileKind::Snapshot` exempts snapshots; any other kind
+    /// exempts all files except snapshots.
     pub fn set_room_for(&self, kind: Option<FileKind>) {
         self.state().room_for = kind;
     }
@@ -245,8 +247,9 @@ impl SimulatedDisk {
 
     /// Damages a random file of this kind. At its next start the node must report the damage, or
     /// recover without the file. Returns `None` if there is no suitable file. Only durable names
-    /// and bytes are changed, and never in a file that is damaged already. Bytes are erased only if
-    /// a later write proves that they existed, because otherwise their loss would be undetectable.
+    /// and bytes are changed, and never in a file that is damaged already. The last batch of the
+    /// log is never erased, because recovery could not distinguish that from a batch that was never
+    /// written.
     pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
         rot::rot(&mut self.state(), rot, kind)
     }

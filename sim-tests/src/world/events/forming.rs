@@ -141,7 +141,8 @@ impl<A: App> World<A> {
             }
             Process::Running(running) => {
                 // Report only the committed membership. A node joins as soon as it sees itself
-                // listed, so the reported membership must never be truncated from the log.
+                // listed, and an uncommitted entry that lists it could still be removed from the
+                // log.
                 let members = running.replica.raft().log().committed_membership().members();
                 let set = members.map(|(node_id, member)| Identity {
                     node_id,

@@ -110,7 +110,8 @@ impl Clusters {
         self.sync_map(B);
     }
 
-    /// Lets a cluster fetch the reports of the others, and follow or publish the next map.
+    /// Cluster `who` fetches the sharding reports of the other clusters. If they lead to a newer
+    /// shard map, it installs that map.
     fn sync_map(&mut self, who: usize) {
         let ownership = self.all[who].store.ownership().unwrap();
         let request = ShardRequest::Report { known: ownership.shard_map().epoch() };
