@@ -345,7 +345,11 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
         ),
         (short(&|map| map["epoch"] = json!(0)), 409, "cannot replace one of epoch 1"),
         (short(&|map| map["epoch"] = json!(1)), 200, ""),
-        (short(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))), 409, "has epoch 1 too"),
+        (
+            short(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))),
+            409,
+            "also has epoch 1",
+        ),
         (short(&|map| map["name"] = json!("other")), 409, "cannot replace"),
         (short(&|map| map["members"] = json!([{"id": "b"}])), 409, "Cluster a still owns slots"),
         (short(&|map| map["carp"] = json!(3)), 400, "format 3"),
@@ -451,7 +455,7 @@ fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
     fs::write(&clusters.map_file, other.to_string()).unwrap();
     clusters.stop("a");
     clusters.start_node("a");
-    clusters.nodes["a"].wait_log("has epoch 1 too");
+    clusters.nodes["a"].wait_log("also has epoch 1");
     assert_eq!(clusters.shard_map("a"), before);
 
     fs::write(&clusters.map_file, &second).unwrap();

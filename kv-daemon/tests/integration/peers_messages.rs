@@ -293,7 +293,7 @@ fn malformed_requests_are_refused_with_a_reason() {
         (400, "POST /raft/append-entries HTTP/1.1".into(), b"\x05", "exactly one frame"),
         (400, "POST /raft/heartbeat HTTP/1.1\nkv-from: who".into(), &frame, "kv-from"),
         (400, format!("POST /raft/pre-vote {json}"), b"{}", "missing field"),
-        (413, "POST /raft/heartbeat HTTP/1.1".into(), &large, "more than"),
+        (413, "POST /raft/heartbeat HTTP/1.1".into(), &large, "65536 bytes"),
         (404, "POST /raft/nothing HTTP/1.1".into(), b"", "/raft/nothing"),
         (405, "GET /raft/heartbeat HTTP/1.1".into(), b"", "allow: POST"),
         (405, "POST /raft/hello HTTP/1.1".into(), b"", "allow: GET"),

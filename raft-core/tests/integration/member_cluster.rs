@@ -206,7 +206,7 @@ fn a_node_that_finds_no_cluster_says_what_to_do() {
         ("a:1", MemberOptions::join(["a:1"]), "cannot join itself"),
         ("a:1", MemberOptions::form(["b"]), "neither host:port"),
         ("a:1", MemberOptions::form(["b:1", "B:1"]), "an address twice"),
-        ("a:1", MemberOptions::form([""; 0]), "name 1 to 64 members"),
+        ("a:1", MemberOptions::form([""; 0]), "list 1 to 64 member addresses"),
         ("a", MemberOptions::form(THREE), "neither host:port"),
     ] {
         let error = error(address, options);

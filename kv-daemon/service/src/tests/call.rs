@@ -596,7 +596,7 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
     let step = call(twice.into_request()).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
     assert_eq!(step, failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
-    for (request, why) in [(mislabeled, "whether it only reads"), (garbage, "version")] {
+    for (request, why) in [(mislabeled, "read-only flag"), (garbage, "version")] {
         let step = call(request).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: found }, .. })) = step else {
             panic!("{step:?}")

@@ -230,7 +230,7 @@ fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
 fn a_snapshot_with_invalid_leases_does_no_harm() {
     let mut node = Node::default();
     let refused = restore(&mut node.store, &[snapshot_with_lease(b'b', 1)]).unwrap_err();
-    assert!(refused.0.contains("two keys have the same lease"), "{refused}");
+    assert!(refused.0.contains("two keys share a private lease"), "{refused}");
 
     // In this snapshot, a lease is attached to the missing key `c`. The lease ends, and then `c` is
     // written.

@@ -82,7 +82,7 @@ fn a_refused_map_leaves_the_old_one_in_use() {
     let before = store.clone();
     let refused: Vec<(Bytes, &str)> = vec![
         (set_map("a", &first), "a shard map of epoch 1 cannot replace one of epoch 2"),
-        (set_map("a", &after(&first, Change::Weight(id("a"), 4))), "has epoch 2 too"),
+        (set_map("a", &after(&first, Change::Weight(id("a"), 4))), "also has epoch 2"),
         (set_map("b", &after(&second, Change::Drain(id("b")))), "called a in its log, not b"),
         (set_map("a", &map_of(&["b", "c"])), "cannot replace"),
         (SetMap { cluster: id("a"), text: bytes("{") }.encode(), "not a shard map in JSON"),
