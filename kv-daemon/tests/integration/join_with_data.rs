@@ -1,11 +1,8 @@
 //! Two nodes join a single node that already has data, while clients write to it.
 //!
 //! `JOIN_KEYS=1000000 cargo test -p kv-daemon --test integration join_with_data -- --nocapture`
-//! prints how long that takes, and the latency of writes before, during and after the join. With
-//! `JOIN_IDLE=1` the new nodes run at idle priority. They then take no CPU time from the leader, as
-//! if they had machines of their own.
+//! prints how long that takes, and the latency of writes before, during and after the join.
 
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -41,9 +38,9 @@ fn two_nodes_join_one_with_data() {
     let before = latencies_during(port, || thread::sleep(baseline));
     let mut took = Duration::ZERO;
     let during = latencies_during(port, || {
-        start_new_node(&mut cluster, 1);
+        cluster.start_node(1);
         let begin = Instant::now();
-        start_new_node(&mut cluster, 2);
+        cluster.start_node(2);
         cluster.wait_voters(&[0, 1, 2]);
         took = begin.elapsed();
     });
@@ -62,15 +59,6 @@ fn two_nodes_join_one_with_data() {
         let count = cluster.get(i, "/kv?prefix=bench/&count");
         let count: serde_json::Value = serde_json::from_slice(&count).expect("JSON");
         assert_eq!(count["count"], keys, "node{} has all keys", i + 1);
-    }
-}
-
-fn start_new_node(cluster: &mut Cluster, i: usize) {
-    cluster.start_node(i);
-    if std::env::var_os("JOIN_IDLE").is_some() {
-        let id = cluster.daemon(i).id().to_string();
-        let changed = Command::new("chrt").args(["--idle", "--all-tasks", "-p", "0", &id]).output();
-        assert!(changed.expect("chrt is installed").status.success());
     }
 }
 
