@@ -10,6 +10,7 @@
 //! it requests the lease. The lease belongs to that key's slot, and moves with that slot
 //! ([`super::moves`]).
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::{BufMut, Bytes};
@@ -214,10 +215,13 @@ impl Leases {
     /// Checks that these leases exist and have room for more keys. `ids` has one entry for each key
     /// to attach: the id of that key's lease.
     pub fn check(&self, ids: &[u64]) -> Result<(), Refusal> {
+        let mut added_by_id: BTreeMap<u64, u64> = BTreeMap::new();
         for id in ids {
             let lease = self.number_of(*id).and_then(|number| self.get(number));
             let lease = lease.ok_or(Refusal::NoLease { id: *id })?;
-            if KEYS_MAX < lease.key_count + ids.len() as u64 {
+            let added = added_by_id.entry(*id).or_default();
+            *added += 1;
+            if KEYS_MAX < lease.key_count + *added {
                 return Err(Refusal::TooManyKeys);
             }
         }

@@ -103,6 +103,35 @@ fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
     assert_eq!(node.keys(), "one more");
 }
 
+/// Regression: all keys that a transaction attached to any lease were counted against each of its
+/// leases, so the transaction was refused although each lease had room for its own keys.
+#[test]
+fn only_its_own_keys_count_against_the_limit_of_a_lease() {
+    let mut node = Node::default();
+    node.grant(7, 5000);
+    node.grant(8, 5000);
+    let mut number = 0;
+    // Writes one new key for each id in a single transaction, and attaches it to that lease.
+    let mut attach = |ids: &[u64]| {
+        let mut then = Vec::new();
+        for id in ids {
+            number += 1;
+            let key = bytes(&format!("{number:06}"));
+            then.push(Operation::Put { key: key.clone(), value: Bytes::new() });
+            then.push(Operation::Expire { key, expiry: Expiry::WithLease { id: *id } });
+        }
+        node.apply(1, &Command { then, ..Command::default() }.encode())
+    };
+    for count in [60_000, 39_999] {
+        assert!(matches!(attach(&vec![7; count]), Reply::Transaction(_)));
+    }
+    // Lease 7 has room for exactly one more key.
+    assert_eq!(attach(&[7, 8, 7]), Reply::Refused(Refusal::TooManyKeys));
+    assert!(matches!(attach(&[8, 7, 8]), Reply::Transaction(_)));
+    let key_count = |id: u64| node.store.view().lease(id).unwrap().key_count;
+    assert_eq!((key_count(7), key_count(8)), (100_000, 2));
+}
+
 #[test]
 fn a_leader_ends_what_was_not_renewed_in_its_full_time() {
     let mut node = Node::default();
