@@ -103,16 +103,22 @@ pub fn main(server: Server) -> ExitCode {
 
 /// Parses the command line. An environment variable with an empty value counts as unset.
 fn parse_args(arguments: &[OsString]) -> Result<Args, clap::Error> {
+    let mut command = ignore_empty_variables(examples::add(Args::command()));
+    let matches = command.try_get_matches_from_mut(arguments)?;
+    Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+}
+
+/// Makes the options of a command and of its subcommands ignore empty environment variables.
+fn ignore_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &Arg| {
         let value = arg.get_env().and_then(std::env::var_os);
         value.is_some_and(|value| value.is_empty())
     };
-    let mut command = examples::add(Args::command()).mut_args(|arg| match is_empty(&arg) {
+    let command = command.mut_args(|arg| match is_empty(&arg) {
         true => arg.env(Resettable::Reset),
         false => arg,
     });
-    let matches = command.try_get_matches_from_mut(arguments)?;
-    Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    command.mut_subcommands(ignore_empty_variables)
 }
 
 fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliError> {

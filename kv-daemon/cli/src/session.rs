@@ -1,6 +1,7 @@
 //! The state that all commands share: the client and the output options.
 
 use std::io::{self, IsTerminal, Write as _};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use kv_client::headers::IDEMPOTENCY_KEY;
@@ -31,15 +32,7 @@ impl Session {
         if global.timeout.is_zero() {
             return Err(CliError::usage("--timeout must be longer than 0"));
         }
-        let own = global.cert.clone().zip(global.cert_key.clone());
-        let own = own.map(|(certificate, key)| CertificateFiles { certificate, key });
-        let tls = match (&global.ca, own) {
-            (None, None) => None,
-            (authorities, own) => {
-                let files = TlsFiles { authorities: authorities.clone(), own };
-                Some(Arc::new(ClientTls::read(files, HTTP, false).map_err(CliError::usage)?))
-            }
-        };
+        let tls = read_tls(global.ca.clone(), global.cert.clone(), global.cert_key.clone())?;
         let local = |port| match &tls {
             None => ServerUrl::local(port),
             Some(_) => ServerUrl::local(port).with_tls(),
@@ -102,6 +95,20 @@ impl Session {
             let _ = writeln!(io::stderr(), "{}", text.as_ref());
         }
     }
+}
+
+/// Reads the files that a client needs for TLS. Returns `None` if no file is given.
+pub fn read_tls(
+    authorities: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+) -> Result<Option<Arc<ClientTls>>, CliError> {
+    let own = certificate.zip(key).map(|(certificate, key)| CertificateFiles { certificate, key });
+    if authorities.is_none() && own.is_none() {
+        return Ok(None);
+    }
+    let tls = ClientTls::read(TlsFiles { authorities, own }, HTTP, false);
+    Ok(Some(Arc::new(tls.map_err(CliError::usage)?)))
 }
 
 /// Prints a request as an equivalent curl command, followed by the result.

@@ -21,7 +21,7 @@ use crate::data::fields;
 use crate::exit::CliError;
 use crate::lock::is_lock_key;
 use crate::output::{self, counted};
-use crate::session::Session;
+use crate::session::{Session, read_tls};
 
 /// How many keys are read or written at a time.
 const BATCH_KEYS_MAX: usize = 1000;
@@ -147,8 +147,12 @@ fn with_keys_written(count: usize, error: CliError) -> CliError {
 pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError> {
     let mut settings = Settings::new(args.to);
     settings.timeout = session.client.settings().timeout;
+    // The source's token is never used here, because the target could use it to access the source.
+    settings.token = args.dest_token;
+    settings.tls = read_tls(args.dest_ca, args.dest_cert, args.dest_cert_key)?;
     let target = Client::new(settings.clone());
-    let writer = Writer { is_mirror: true, ..Writer::new(settings).await? };
+    let writer = Writer::new(settings).await.map_err(with_target_hint)?;
+    let writer = Writer { is_mirror: true, ..writer };
     let prefix = Bytes::from(args.prefix.into_bytes());
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the source and the target are the same cluster"));
@@ -223,6 +227,13 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     }
 }
 
+/// Explains a failed first request to the target. The usual hints name the options of the source.
+fn with_target_hint(error: Error) -> CliError {
+    let hint = "its token and certificates are set with --dest-token, --dest-ca and --dest-cert";
+    let message = format!("the other cluster: {error} ({hint})");
+    CliError::new(CliError::from(error).code, message)
+}
+
 /// The id of the cluster that `client` connects to.
 async fn cluster_id(client: &Client) -> Result<Value, CliError> {
     let ask = async |server: &ServerUrl| get_json(client, server, "/cluster/status").await;
@@ -256,7 +267,7 @@ struct Writer {
 impl Writer {
     /// Creates a writer whose client sends no idempotency keys. The cluster would have to store an
     /// answer for each such key, and writing the same values twice is harmless anyway.
-    async fn new(mut settings: Settings) -> Result<Writer, CliError> {
+    async fn new(mut settings: Settings) -> Result<Writer, Error> {
         settings.repeat_writes = false;
         let client = Client::new(settings);
         let is_sharded = client.shard_map().await?.is_some();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -300,6 +301,61 @@ fn clients_and_nodes_cannot_have_the_same_authority() {
     setup.flags = with_paths(&[nodes, clients].concat(), &file);
     let (_, node) = setup.run();
     assert!(node.stderr().contains("have the same authority"), "{}", node.stderr());
+}
+
+/// Regression: `kv mirror` had no way to give a token or certificates to its target.
+#[test]
+fn a_mirror_has_its_own_token_and_certificates_for_the_target() {
+    let ((_dir, file), sandbox) = (certificates(), Sandbox::new());
+    let source_token = new_token(&file("source-tokens"), "source", &["--role", "write"]);
+    let target_token = new_token(&file("target-tokens"), "target", &["--role", "write"]);
+    let source = OneNode::start(&format!("--auth-file {}", file("source-tokens")));
+    let bearer = format!("Authorization: Bearer {source_token}");
+    assert_eq!(source.ask("PUT", "/kv/color", &[&bearer], b"blue").status, 201);
+
+    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.port());
+    let tls =
+        ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "client-ca.pem"];
+    setup.flags = with_paths(&tls, &file);
+    setup.flags.extend(["--auth-file".to_owned(), file("target-tokens")]);
+    let _target = setup.start();
+    let url = format!("https://127.0.0.1:{}", setup.port);
+    let (ca, cert, key) = (file("ca.pem"), file("client.pem"), file("client-key.pem"));
+    let at_target = |arguments: &[&str]| {
+        let mut run = command(&["-s", &url, "--ca", &ca, "--cert", &cert, "--cert-key", &key]);
+        kv_output(run.args(arguments).env("KV_TOKEN", &target_token).output().unwrap())
+    };
+    // This write also waits until the target has started.
+    assert_eq!(at_target(&["put", "color", "red"]).code, Some(0));
+
+    let mut mirror = command(&["-p", &source.port().to_string(), "mirror", &url]);
+    mirror.args(["--dest-ca", &ca, "--dest-cert", &cert, "--dest-cert-key", &key]);
+    mirror.env("KV_TOKEN", &source_token).env("KV_DEST_TOKEN", &target_token);
+    let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
+    wait_until("the key is copied", || at_target(&["get", "color"]).text().trim() == "blue");
+    mirror.kill().unwrap();
+    mirror.wait().unwrap();
+}
+
+/// The source is also the target here, so the target would accept the source's token. A mirror that
+/// is let in notices that both are the same cluster, and ends.
+#[test]
+fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&file, "mirror", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    let url = format!("http://127.0.0.1:{}", node.port());
+    let mirror = |arguments: &[&str]| {
+        let mut run = command(&["-s", &url, "mirror", &url]);
+        // An empty variable counts as unset.
+        run.args(arguments).env("KV_TOKEN", &token).env("KV_DEST_CA", "");
+        kv_output(run.output().unwrap())
+    };
+    let refused = mirror(&[]);
+    assert!(refused.code == Some(3) && refused.err.contains("--dest-token"), "{refused:?}");
+    let let_in = mirror(&["--dest-token", &token]);
+    assert!(let_in.code == Some(2) && let_in.err.contains("same cluster"), "{let_in:?}");
 }
 
 #[test]

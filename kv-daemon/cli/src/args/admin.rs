@@ -118,7 +118,12 @@ impl KeyFileArg {
 
 /// `kv mirror`.
 #[derive(Debug, Parser)]
-#[command(after_help = "Example:\n    kv -p 8001 mirror http://backup.example:8001 --prefix app/")]
+#[command(after_help = "\
+The options --token, --ca, --cert and --cert-key apply only to the source.
+
+Examples:
+    kv -p 8001 mirror http://backup.example:8001 --prefix app/
+    KV_DEST_TOKEN=$(cat backup.token) kv mirror https://backup.example:8001 --dest-ca ca.pem")]
 pub struct MirrorArgs {
     /// Servers of the other cluster; its keys with the same names are overwritten
     #[arg(value_name = "URL,...", value_delimiter = ',', required = true)]
@@ -130,6 +135,20 @@ pub struct MirrorArgs {
     /// --prefix, only those that start with it
     #[arg(long)]
     pub delete: bool,
+    /// The token for the other cluster, if it requires one. Prefer KV_DEST_TOKEN, because other
+    /// users of this machine can see the arguments
+    #[arg(long, env = "KV_DEST_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    pub dest_token: Option<String>,
+    /// The CA that signed the other cluster's certificates [default: the CAs that this machine
+    /// trusts]
+    #[arg(long, env = "KV_DEST_CA", value_name = "FILE")]
+    pub dest_ca: Option<PathBuf>,
+    /// Your certificate for the other cluster, if it requires one
+    #[arg(long, env = "KV_DEST_CERT", value_name = "FILE", requires = "dest_cert_key")]
+    pub dest_cert: Option<PathBuf>,
+    /// The private key for --dest-cert
+    #[arg(long, env = "KV_DEST_CERT_KEY", value_name = "FILE", requires = "dest_cert")]
+    pub dest_cert_key: Option<PathBuf>,
 }
 
 /// `kv token`.
