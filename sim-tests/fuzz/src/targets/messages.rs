@@ -52,8 +52,14 @@ pub fn forwarding(input: &[u8]) -> bool {
     let mut is_valid = false;
     while let Ok(Some(frame)) = take_frame(&mut stream) {
         assert!(input.len() >= frame.len());
-        is_valid |= read_request(frame.clone()).is_ok_and(|it| frame.ends_with(&it.request));
-        is_valid |= read_answer(frame.clone()).is_ok_and(|(_, result)| frame.ends_with(&result));
+        if let Ok(forwarded) = read_request(frame.clone()) {
+            assert!(frame.ends_with(&forwarded.request), "a request is the end of its frame");
+            is_valid = true;
+        }
+        if let Ok((_, result)) = read_answer(frame.clone()) {
+            assert!(frame.ends_with(&result), "a result is the end of its frame");
+            is_valid = true;
+        }
     }
     is_valid
 }
