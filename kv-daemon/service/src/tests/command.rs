@@ -76,6 +76,14 @@ fn an_invalid_command_is_refused_with_its_position_and_changes_nothing() {
         (b"\x0a\0\x01\0\x03\0", "command at byte 6: key of 0 bytes, 1 to 4096 are allowed"),
         (&long_key, "command at byte 5: key of 4097 bytes, 1 to 4096 are allowed"),
         (
+            b"\x0a\0\x01\0\x02\0\x82\x20",
+            "command at byte 6: range bound of 4098 bytes, 0 to 4097 are allowed",
+        ),
+        (
+            b"\x0a\0\x01\0\x02\0\0\x82\x20",
+            "command at byte 7: range bound of 4098 bytes, 0 to 4097 are allowed",
+        ),
+        (
             b"\x0a\0\x01\0\x01\xff\xff\xff\xff\x0f\x01kv",
             "command at byte 12: value needs 4294967295 bytes, 1 remain",
         ),

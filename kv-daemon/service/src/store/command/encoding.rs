@@ -211,8 +211,8 @@ impl Keys {
         if !key.is_empty() {
             return Ok(Keys::One(key));
         }
-        let start = read_at_most(reader, BOUND_BYTES_MAX)?;
-        let end = read_at_most(reader, BOUND_BYTES_MAX)?;
+        let start = read_bound(reader)?;
+        let end = read_bound(reader)?;
         Ok(Keys::Range(KeyRange { start, end }))
     }
 }
@@ -516,15 +516,20 @@ fn read_key(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
 }
 
 fn read_key_or_empty(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
-    read_at_most(reader, KEY_BYTES_MAX)
-}
-
-fn read_at_most(reader: &mut Reader<'_>, bytes_max: usize) -> Result<Bytes, Malformed> {
     let length = reader.varint("key length")?;
-    if bytes_max < saturating_usize(length) {
+    if KEY_BYTES_MAX < saturating_usize(length) {
         return Err(reader.malformed(format_args!("key of {length} bytes, 1 to 4096 are allowed")));
     }
     reader.bytes(saturating_usize(length), "key")
+}
+
+fn read_bound(reader: &mut Reader<'_>) -> Result<Bytes, Malformed> {
+    let length = reader.varint("range bound length")?;
+    if BOUND_BYTES_MAX < saturating_usize(length) {
+        let why = format!("range bound of {length} bytes, 0 to {BOUND_BYTES_MAX} are allowed");
+        return Err(reader.malformed(why));
+    }
+    reader.bytes(saturating_usize(length), "range bound")
 }
 
 fn read_bytes(reader: &mut Reader<'_>, field: &str) -> Result<Bytes, Malformed> {
