@@ -282,21 +282,22 @@ impl KvNode {
         let status = self.serving().map(|serving| serving.handle.status());
         // Report the committed membership: a node that sees itself listed joins the cluster for
         // good, so it must not see a membership that could still be rolled back.
-        let set = status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
-        self.hello_as(me, NodeState::Formed { cluster }, set, configured_peers)
+        let known_nodes =
+            status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
+        self.hello_as(me, NodeState::Formed { cluster }, known_nodes, configured_peers)
     }
 
     fn hello_as(
         &self,
         me: Identity,
         state: NodeState,
-        set: Vec<Identity>,
+        known_nodes: Vec<Identity>,
         configured_peers: &[PeerSpec],
     ) -> Hello {
         Hello {
             identity: me,
             state,
-            set,
+            known_nodes,
             peers: configured_peers.iter().map(PeerSpec::to_string).collect(),
             protocol: PROTOCOL,
             version: env!("CARGO_PKG_VERSION").to_owned(),

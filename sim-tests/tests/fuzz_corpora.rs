@@ -341,7 +341,7 @@ fn texts() -> Vec<Seed> {
                  ListTTL: 600\r\n\r\none 10.0.0.1 7001 http://10.0.0.1/t agent/1 60 UP 100 0\r\n";
     let identity = Identity { node_id: NodeId(4), name: "node4".into(), address: "four:1".into() };
     let hello = Hello {
-        set: vec![identity.clone()],
+        known_nodes: vec![identity.clone()],
         identity,
         state: NodeState::Fresh { digest: None },
         peers: vec!["one:1".into()],

@@ -108,10 +108,10 @@ async fn search(serving: &Serving, known: &[PeerSpec], tls: Option<&ClientTls>) 
         if id == me || hello.state != (NodeState::Formed { cluster: serving.cluster }) {
             continue;
         }
-        if let Some(listed) = hello.set.iter().find(|it| it.node_id == me) {
+        if let Some(listed) = hello.known_nodes.iter().find(|it| it.node_id == me) {
             listed_address = Some(listed.address.clone());
         }
-        serving.set_listed_as_member(hello.set.is_empty() || listed_address.is_some());
+        serving.set_listed_as_member(hello.known_nodes.is_empty() || listed_address.is_some());
         if membership.member(id).is_some_and(|member| member.address != address) {
             serving.peers.set_address(id, address);
         }

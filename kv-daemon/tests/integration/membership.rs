@@ -326,7 +326,7 @@ fn a_member_that_moves_before_it_had_data_is_found() {
         let hello = Hello {
             identity: me.clone(),
             state: NodeState::Fresh { digest: None },
-            set: vec![me.clone()],
+            known_nodes: vec![me.clone()],
             peers: Vec::new(),
             protocol: PROTOCOL,
             version: String::new(),

@@ -128,7 +128,7 @@ mod tests {
         Hello {
             identity: identity(9, name, address),
             state: NodeState::Fresh { digest: None },
-            set: Vec::new(),
+            known_nodes: Vec::new(),
             peers: Vec::new(),
             protocol: PROTOCOL,
             version: String::new(),

@@ -58,9 +58,9 @@ fn peer_has_a_cluster(bootstrap: &Bootstrap) -> Option<String> {
         };
         return Some(format!("{} belongs to cluster {cluster}; {answer}", hello.identity));
     }
-    let members = match hello.set.is_empty() {
+    let members = match hello.known_nodes.is_empty() {
         true => String::new(),
-        false => format!(" with the members {}", listed(&hello.set)),
+        false => format!(" with the members {}", listed(&hello.known_nodes)),
     };
     let how = (bootstrap.wording.add)(bootstrap.me(), &hello.identity.address);
     Some(format!(
@@ -170,15 +170,15 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
         return Some(format!(
             "{} has heard from {} so far; its {setting} are {}",
             first.identity,
-            listed(&first.set),
+            listed(&first.known_nodes),
             first.peers.join(",")
         ));
     }
     let mut union = ours.clone();
     let mut sets = vec![format!("{} would form with {}", bootstrap.me(), listed(&ours))];
     for hello in &differing {
-        sets.push(format!("{} with {}", hello.identity, listed(&hello.set)));
-        union.extend(hello.set.iter().cloned());
+        sets.push(format!("{} with {}", hello.identity, listed(&hello.known_nodes)));
+        union.extend(hello.known_nodes.iter().cloned());
     }
     let mut corrections = Vec::new();
     let with_sets = differing.iter().map(|hello| (&hello.identity, set_of(hello)));
@@ -197,7 +197,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
 }
 
 fn set_of(hello: &Hello) -> BTreeSet<Identity> {
-    hello.set.iter().cloned().collect()
+    hello.known_nodes.iter().cloned().collect()
 }
 
 fn listed<'a>(set: impl IntoIterator<Item = &'a Identity>) -> String {

@@ -38,7 +38,8 @@ pub struct Hello {
     pub state: NodeState,
     /// A fresh node (one without a cluster) lists itself and the nodes that have answered it. A
     /// member lists the members of its cluster; that list is empty until it has read its log.
-    pub set: Vec<Identity>,
+    #[serde(rename = "set")]
+    pub known_nodes: Vec<Identity>,
     /// The addresses in its `--peers`. Only shown to operators, when the sets of two nodes differ.
     pub peers: Vec<String>,
     /// See [`PROTOCOL`].
@@ -70,10 +71,10 @@ impl Hello {
     /// Checks the lengths of names and addresses, and the number of nodes. The caller has to limit
     /// the length of the whole answer. The error says what is wrong.
     pub fn check(&self) -> Result<(), String> {
-        for identity in self.set.iter().chain([&self.identity]) {
+        for identity in self.known_nodes.iter().chain([&self.identity]) {
             identity.check().map_err(|why| format!("not a hello: {why}"))?;
         }
-        if NODES_MAX < self.set.len() || NODES_MAX < self.peers.len() {
+        if NODES_MAX < self.known_nodes.len() || NODES_MAX < self.peers.len() {
             return Err(format!("not a hello: it lists more than {NODES_MAX} nodes"));
         }
         Ok(())

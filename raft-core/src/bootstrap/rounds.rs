@@ -264,7 +264,7 @@ impl Bootstrap {
             let is_same = |it: &Identity| {
                 it.name == self.me.name || canonical(&it.address) == canonical(&self.me.address)
             };
-            self.joins || hello.set.iter().any(is_same)
+            self.joins || hello.known_nodes.iter().any(is_same)
         };
         let hellos = self.peers.iter().filter_map(|peer| peer.answer.as_ref());
         let of_members = hellos
@@ -280,7 +280,7 @@ impl Bootstrap {
         // The members that answered may have stopped or been removed since, so the members that
         // they list are asked too.
         let members: BTreeSet<&str> = of_members
-            .flat_map(|hello| hello.set.iter().chain([&hello.identity]))
+            .flat_map(|hello| hello.known_nodes.iter().chain([&hello.identity]))
             .map(|member| member.address.as_str())
             .filter(|address| {
                 canonical(address) != canonical(&self.me.address) && !is_fresh(address)
@@ -326,7 +326,7 @@ impl Bootstrap {
         Hello {
             identity: self.me.clone(),
             state: NodeState::Fresh { digest: self.digest() },
-            set: self.known().into_values().collect(),
+            known_nodes: self.known().into_values().collect(),
             peers: self.peers.iter().map(|peer| peer.spec.address.clone()).collect(),
             protocol: PROTOCOL,
             version: self.version.clone(),
@@ -372,9 +372,9 @@ impl Bootstrap {
         let joined = self.others().find_map(|(_, hello)| match hello.state {
             NodeState::Formed { cluster }
                 if hello.protocol == PROTOCOL
-                    && hello.set.iter().any(|it| it.node_id == self.me.node_id) =>
+                    && hello.known_nodes.iter().any(|it| it.node_id == self.me.node_id) =>
             {
-                Some((cluster, formation_of(&hello.set)))
+                Some((cluster, formation_of(&hello.known_nodes)))
             }
             _ => None,
         });

@@ -60,7 +60,7 @@ fn fresh_hello(identity: &Identity, set: &[Identity]) -> Hello {
     Hello {
         identity: identity.clone(),
         state: NodeState::Fresh { digest: Some(formation_of(set).cluster) },
-        set: set.to_vec(),
+        known_nodes: set.to_vec(),
         peers: Vec::new(),
         protocol: PROTOCOL,
         version: "0.0.0".to_owned(),
@@ -131,7 +131,7 @@ impl World {
         let mut hello = machine.bootstrap.hello();
         if let Some(formation) = &machine.formed {
             hello.state = NodeState::Formed { cluster: formation.cluster };
-            hello.set = identities(&formation.membership);
+            hello.known_nodes = identities(&formation.membership);
         }
         hello
     }

@@ -247,7 +247,7 @@ pub fn hello_of(id: NodeId, address: &str) -> Hello {
         address: if address.is_empty() { "localhost:1".to_owned() } else { address.to_owned() },
     };
     Hello {
-        set: vec![identity.clone()],
+        known_nodes: vec![identity.clone()],
         identity,
         state: NodeState::Formed { cluster: CLUSTER },
         peers: Vec::new(),

@@ -258,7 +258,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         Hello {
             identity: self.me.clone(),
             state: NodeState::Formed { cluster },
-            set: status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default(),
+            known_nodes: status
+                .map(|it| identities_of(&it.core.committed_membership))
+                .unwrap_or_default(),
             peers: self.peers.iter().map(PeerSpec::to_string).collect(),
             protocol: PROTOCOL,
             version: VERSION.to_owned(),

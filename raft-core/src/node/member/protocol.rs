@@ -53,7 +53,7 @@ pub(super) struct FlatHello {
     identity: Identity,
     cluster: Option<ClusterId>,
     digest: Option<ClusterId>,
-    set: Vec<Identity>,
+    known_nodes: Vec<Identity>,
     peers: Vec<String>,
     protocol: u32,
     version: String,
@@ -115,22 +115,22 @@ impl Answer {
 
 impl From<Hello> for FlatHello {
     fn from(hello: Hello) -> FlatHello {
-        let Hello { identity, state, set, peers, protocol, version } = hello;
+        let Hello { identity, state, known_nodes, peers, protocol, version } = hello;
         let (cluster, digest) = match state {
             NodeState::Formed { cluster } => (Some(cluster), None),
             NodeState::Fresh { digest } => (None, digest),
         };
-        FlatHello { identity, cluster, digest, set, peers, protocol, version }
+        FlatHello { identity, cluster, digest, known_nodes, peers, protocol, version }
     }
 }
 
 impl FlatHello {
     /// Converts back to a `Hello`. Fails if it exceeds the size limits.
     pub(super) fn check(self) -> Result<Hello, String> {
-        let FlatHello { identity, cluster, digest, set, peers, protocol, version } = self;
+        let FlatHello { identity, cluster, digest, known_nodes, peers, protocol, version } = self;
         let state =
             cluster.map_or(NodeState::Fresh { digest }, |cluster| NodeState::Formed { cluster });
-        let hello = Hello { identity, state, set, peers, protocol, version };
+        let hello = Hello { identity, state, known_nodes, peers, protocol, version };
         hello.check().map(|()| hello)
     }
 }

@@ -152,7 +152,7 @@ impl<A: App> World<A> {
                 Ok(Hello {
                     identity: identity(machine, host.id, host.has_alias),
                     state: NodeState::Formed { cluster: running.cluster },
-                    set: set.collect(),
+                    known_nodes: set.collect(),
                     peers: Vec::new(),
                     protocol: PROTOCOL,
                     version: "simulated".to_owned(),
