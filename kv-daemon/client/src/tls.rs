@@ -10,7 +10,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::from_files::FromFiles;
+use crate::reloadable::Reloadable;
 use crate::stream::Stream;
 
 /// The name of HTTP in the TLS handshake (ALPN).
@@ -38,7 +38,7 @@ pub struct TlsFiles {
 /// Makes encrypted connections.
 #[derive(Debug)]
 pub struct ClientTls {
-    config: FromFiles<ClientConfig>,
+    config: Reloadable<ClientConfig>,
     /// Whether to encrypt all connections, also to servers with an `http://` URL.
     pub always: bool,
 }
@@ -53,11 +53,11 @@ impl ClientTls {
         let own = files.own.iter().flat_map(|own| [&own.certificate, &own.key]);
         let paths = files.authorities.iter().chain(own).cloned().collect();
         let protocol = protocol.to_vec();
-        let config = FromFiles::read(paths, move || client_config(&files, &protocol))?;
+        let config = Reloadable::read(paths, move || client_config(&files, &protocol))?;
         Ok(ClientTls { config, always })
     }
 
-    /// Reads the files again if they have changed; see [`FromFiles::refresh`].
+    /// Reads the files again if they have changed; see [`Reloadable::refresh`].
     ///
     /// # Errors
     /// A file is not valid. The previously loaded certificates stay in use.

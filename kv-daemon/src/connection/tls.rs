@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::config::security::{PeerCertificates, SecurityConfig};
-use kv_client::from_files::FromFiles;
+use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
 use kv_client::tls::{
     CertificateFiles, ClientTls, HTTP, TlsFiles, provider, read_authorities, read_certificate,
@@ -45,8 +45,8 @@ const NEEDS_TLS: &str = "This port needs TLS: use an https:// URL.\n";
 
 /// The TLS and authentication settings for accepted connections.
 pub struct ConnectionSecurity {
-    clients: Option<FromFiles<ServerConfig>>,
-    nodes: Option<FromFiles<ServerConfig>>,
+    clients: Option<Reloadable<ServerConfig>>,
+    nodes: Option<Reloadable<ServerConfig>>,
     /// Whether requests between nodes are accepted from everybody who can connect.
     trusts_everybody: bool,
     needs_tokens: bool,
@@ -72,7 +72,7 @@ impl ConnectionSecurity {
         let server = |own: &CertificateFiles, authorities: Option<&PathBuf>, protocol| {
             let paths = [&own.certificate, &own.key].into_iter().chain(authorities).cloned();
             let (own, authorities, config) = (own.clone(), authorities.cloned(), config.clone());
-            FromFiles::read(paths.collect(), move || {
+            Reloadable::read(paths.collect(), move || {
                 check_authorities_differ(&config)?;
                 server_config(&own, authorities.as_ref(), protocol)
             })

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use warp::http::HeaderValue;
 
 use crate::connection::tls::Caller;
-use kv_client::from_files::FromFiles;
+use kv_client::reloadable::Reloadable;
 use kv_client::token::{Credentials, check_prefixes};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{LeaseAction, Request};
@@ -60,8 +60,8 @@ pub struct Access {
 }
 
 impl Tokens {
-    pub fn read(path: PathBuf) -> Result<FromFiles<Tokens>, String> {
-        FromFiles::read(vec![path.clone()], move || {
+    pub fn read(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
+        Reloadable::read(vec![path.clone()], move || {
             let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
             text.and_then(|text| Tokens::parse(&text))
                 .map_err(|why| format!("{}: {why}", path.display()))

@@ -16,7 +16,7 @@ use crate::connection::body::Budget;
 use crate::connection::workers::spawn_on;
 use crate::node::{KvNode, RequestOrigin};
 use crate::observe::etcd_calls::EtcdCalls;
-use kv_client::from_files::FromFiles;
+use kv_client::reloadable::Reloadable;
 use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
@@ -45,7 +45,7 @@ pub struct Shared {
     /// of authenticated calls.
     pub login_budget: Budget,
     /// The tokens of clients; `None` if clients need no token.
-    pub tokens: Option<FromFiles<Tokens>>,
+    pub tokens: Option<Reloadable<Tokens>>,
     pub etcd_calls: EtcdCalls,
     backups: Arc<Semaphore>,
     /// The runtime for slow work, which would delay other clients or messages from other nodes if
@@ -56,7 +56,11 @@ pub struct Shared {
 impl Shared {
     /// Call this on a runtime that serves no connections, because slow requests will run on that
     /// runtime.
-    pub fn new(node: Arc<KvNode>, limits: HttpLimits, tokens: Option<FromFiles<Tokens>>) -> Shared {
+    pub fn new(
+        node: Arc<KvNode>,
+        limits: HttpLimits,
+        tokens: Option<Reloadable<Tokens>>,
+    ) -> Shared {
         Shared {
             node,
             body_budget: Budget::new(limits.bodies_bytes_max),

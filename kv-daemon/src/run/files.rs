@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_client::from_files::FromFiles;
+use kv_client::reloadable::Reloadable;
 use kv_client::tls::ClientTls;
 
 use super::exit::Exit;
@@ -18,7 +18,7 @@ pub struct Files {
     pub security: ConnectionSecurity,
     /// The certificates for connections between nodes.
     pub nodes: Option<Arc<ClientTls>>,
-    pub tokens: Option<FromFiles<Tokens>>,
+    pub tokens: Option<Reloadable<Tokens>>,
     pub data: DataFiles,
 }
 

@@ -86,10 +86,13 @@ impl Client {
         // Fetch the current members first. A member that is discovered later is treated as newly
         // added, and is watched from its first revision.
         let deadline = Instant::now() + self.settings().timeout;
-        let knows_members =
+        let has_checked_shard_map =
             self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
-        let scope =
-            Scope::Range { cluster: None, knows_members, watched: WatchedClusters::default() };
+        let scope = Scope::Range {
+            cluster: None,
+            has_checked_shard_map,
+            watched: WatchedClusters::default(),
+        };
         let first = watch(routes.all_servers(), scope);
         match routes.members().as_slice() {
             [] => first.spawn(),
@@ -141,7 +144,7 @@ enum Scope {
         /// The name of the cluster; `None` as long as it has no shard map.
         cluster: Option<MemberId>,
         /// False until a server has said whether there is a shard map.
-        knows_members: bool,
+        has_checked_shard_map: bool,
         watched: WatchedClusters,
     },
 }
@@ -355,7 +358,7 @@ impl ClusterWatch {
         server: &ServerUrl,
         deadline: Instant,
     ) -> Result<(), String> {
-        let Scope::Range { cluster, knows_members, watched } = &mut self.scope else {
+        let Scope::Range { cluster, has_checked_shard_map, watched } = &mut self.scope else {
             return Ok(());
         };
         if !self.client.settings().use_shard_map {
@@ -368,7 +371,7 @@ impl ClusterWatch {
                 return Err(why);
             }
         };
-        let resume_after = match std::mem::replace(knows_members, true) {
+        let resume_after = match std::mem::replace(has_checked_shard_map, true) {
             true => Some(BEFORE_FIRST_REVISION.to_owned()),
             false => self.options.from.map(|first| id_before(first).to_string()),
         };
@@ -403,7 +406,7 @@ impl ClusterWatch {
                     servers: Arc::new(servers),
                     scope: Scope::Range {
                         cluster: Some(member.id.clone()),
-                        knows_members: true,
+                        has_checked_shard_map: true,
                         watched: watched.clone(),
                     },
                     resume_after: resume_after.map(str::to_owned),

@@ -11,8 +11,8 @@ type Make<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 /// A file's modification time and length; `None` if it cannot be read.
 type Stamp = Option<(SystemTime, u64)>;
 
-/// A value that is loaded from files.
-pub struct FromFiles<T> {
+/// A value that is loaded from files, and can be reloaded when they change.
+pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
     value: RwLock<Arc<T>>,
@@ -20,7 +20,7 @@ pub struct FromFiles<T> {
     stamps: Mutex<Vec<Stamp>>,
 }
 
-impl<T> FromFiles<T> {
+impl<T> Reloadable<T> {
     /// Loads the value by calling `make`, which must read the files at `paths`.
     ///
     /// # Errors
@@ -28,11 +28,11 @@ impl<T> FromFiles<T> {
     pub fn read(
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<FromFiles<T>, String> {
+    ) -> Result<Reloadable<T>, String> {
         // Take the stamps before reading, so that `refresh` notices a change made during the read.
         let stamps = Mutex::new(stamps(&paths));
         let value = RwLock::new(Arc::new(make()?));
-        Ok(FromFiles { paths, make: Box::new(make), value, stamps })
+        Ok(Reloadable { paths, make: Box::new(make), value, stamps })
     }
 
     /// The current value. The caller can keep it after the files have changed.
@@ -58,9 +58,9 @@ impl<T> FromFiles<T> {
     }
 }
 
-impl<T> fmt::Debug for FromFiles<T> {
+impl<T> fmt::Debug for Reloadable<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FromFiles").field("paths", &self.paths).finish_non_exhaustive()
+        f.debug_struct("Reloadable").field("paths", &self.paths).finish_non_exhaustive()
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn an_invalid_file_leaves_the_old_value_in_use() {
-        let path = std::env::temp_dir().join(format!("from-files-{}", std::process::id()));
+        let path = std::env::temp_dir().join(format!("reloadable-{}", std::process::id()));
         let write = |text: &str| fs::write(&path, text).unwrap();
         write("1");
         let read = path.clone();
@@ -86,7 +86,7 @@ mod tests {
             let text = fs::read_to_string(&read).map_err(|error| error.to_string())?;
             text.parse::<u32>().map_err(|error| error.to_string())
         };
-        let value = FromFiles::read(vec![path.clone()], make).unwrap();
+        let value = Reloadable::read(vec![path.clone()], make).unwrap();
         assert_eq!((*value.get(), value.refresh()), (1, Ok(false)));
         write("no number");
         value.refresh().unwrap_err();
