@@ -523,10 +523,10 @@ impl KvNode {
         } else {
             Phase::Serving
         };
-        let contact = serving.refresh_last_contact(status);
+        let last_leader_contact = serving.refresh_last_contact(status);
         let leader_term = status.core.ready.then_some(status.core.term);
         let (me, leader) = (self.me.node_id, status.leader());
-        View { me, leader, leader_term, contact, phase, ownership }
+        View { me, leader, leader_term, last_leader_contact, phase, ownership }
     }
 }
 

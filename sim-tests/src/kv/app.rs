@@ -378,8 +378,14 @@ impl Call<Kv> for KvCall {
         let NodeView { me, leader, leader_term, contact, restoring } = *view;
         let phase = if restoring { Phase::Restoring } else { Phase::Serving };
         let ownership = state.ownership();
-        let view =
-            View { me, leader, leader_term, contact, phase, ownership: ownership.as_deref() };
+        let view = View {
+            me,
+            leader,
+            leader_term,
+            last_leader_contact: contact,
+            phase,
+            ownership: ownership.as_deref(),
+        };
         match self.0.step(now, &view, input) {
             Step::Propose(command) => CallStep::Propose(command),
             Step::Barrier => CallStep::Barrier,

@@ -36,7 +36,7 @@ pub struct View<'a> {
     /// The current term, if this node is the leader and has committed an entry in that term.
     pub leader_term: Option<Term>,
     /// When this node last heard from the leader; on the leader, when it last heard from a quorum.
-    pub contact: Option<Time>,
+    pub last_leader_contact: Option<Time>,
     /// The requests that the node can serve now.
     pub phase: Phase,
     /// The slots (groups of keys) that this cluster owns, as far as this node has applied the log.

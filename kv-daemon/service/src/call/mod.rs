@@ -373,7 +373,7 @@ impl Call {
         if view.phase == Phase::Restoring {
             return self.fail(Reason::Restoring, Outcome::NotApplied);
         }
-        let last_contact = view.contact.map(|contact| now.since(contact));
+        let last_contact = view.last_leader_contact.map(|contact| now.since(contact));
         let is_fresh = max_stale.is_none_or(|max| last_contact.is_some_and(|it| it <= max));
         if !is_fresh {
             return self.fail(Reason::TooStale { last_contact }, Outcome::NotApplied);

@@ -30,7 +30,7 @@ fn led_by(leader: Option<NodeId>) -> View<'static> {
         me: ME,
         leader,
         leader_term: None,
-        contact: None,
+        last_leader_contact: None,
         phase: Phase::Serving,
         ownership: None,
     }
@@ -394,7 +394,8 @@ fn a_read_never_carries_an_outcome() {
 
 #[test]
 fn a_stale_read_needs_no_other_node_but_respects_its_bound() {
-    let contact = |millis: Option<u64>| View { contact: millis.map(ms), ..led_by(None) };
+    let contact =
+        |millis: Option<u64>| View { last_leader_contact: millis.map(ms), ..led_by(None) };
     let too_stale = |millis: Option<u64>| {
         read_failed(Reason::TooStale { last_contact: millis.map(Duration::from_millis) })
     };

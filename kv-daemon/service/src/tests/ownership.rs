@@ -244,7 +244,7 @@ pub(super) fn view(ownership: &Ownership) -> View<'_> {
         me: ME,
         leader: Some(ME),
         leader_term: None,
-        contact: None,
+        last_leader_contact: None,
         phase: Phase::Serving,
         ownership: Some(ownership),
     }
@@ -393,7 +393,7 @@ fn a_map_is_proposed_like_a_write_and_a_refusal_is_reported() {
         me: ME,
         leader: Some(ME),
         leader_term: None,
-        contact: None,
+        last_leader_contact: None,
         phase: Phase::Serving,
         ownership: None,
     };

@@ -4,7 +4,7 @@
 //! be restorable from its snapshot.
 
 mod model;
-mod stories;
+mod scenarios;
 
 use std::time::Duration;
 
