@@ -46,7 +46,7 @@ pub enum SnapshotWrite {
     Install(SnapshotMeta),
     /// A snapshot of our own state is durable: write its mark to the log. After that, the entries
     /// that the previous snapshot covers may be removed.
-    Mark(SnapshotMeta),
+    RecordInLog(SnapshotMeta),
 }
 
 /// Describes a snapshot, without its contents.

@@ -19,7 +19,7 @@ use raft_core::storage::format::PAGE;
 pub use raft_core::storage::simulated_disk::{
     Crash, CrashEffects, DamagedFile, FileKind, OpKind, Rot,
 };
-use raft_core::storage::simulated_disk::{SimulatedDisk, StoredForm};
+use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
 
 use crate::plan::{DiskError, DiskLatency, Origin};
 use crate::rng::Rng;
@@ -83,7 +83,7 @@ impl MachineDisk {
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
             let decode = |stored: &[u8]| decrypt_file(SECRET, stored);
-            disk.set_stored_form(StoredForm { head_bytes: HEAD_BYTES, decode });
+            disk.set_file_encoding(FileEncoding { head_bytes: HEAD_BYTES, decode });
         }
         MachineDisk { disk, extras: Arc::new(Mutex::new(extras)) }
     }

@@ -229,7 +229,7 @@ impl Node {
             taken => taken?,
         };
         self.snapshot = position;
-        self.write(None, Vec::new(), vec![SnapshotWrite::Mark(meta)])
+        self.write(None, Vec::new(), vec![SnapshotWrite::RecordInLog(meta)])
     }
 
     fn storage(&mut self) -> &mut Storage {

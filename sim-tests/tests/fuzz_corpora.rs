@@ -284,7 +284,7 @@ fn log_steps(disk: &SimulatedDisk, meta: &Meta, snapshot: SnapshotMeta) -> Vec<u
         entries: (first..first + 3).map(entry).collect(),
     };
     storage.write(&[write(1, 3)]).unwrap();
-    let snapshots = vec![SnapshotWrite::Mark(snapshot)];
+    let snapshots = vec![SnapshotWrite::RecordInLog(snapshot)];
     storage.write(&[Write { snapshots, ..write(2, 6) }]).unwrap();
     storage.write(&[write(3, 9)]).unwrap();
 

@@ -204,7 +204,7 @@ impl Raft {
             // A snapshot from the leader came in the meantime.
             return self.common.note(|_| format!("own snapshot {at} is outdated -> ignored"));
         }
-        let write = out.write_snapshot(SnapshotWrite::Mark(meta.clone()));
+        let write = out.write_snapshot(SnapshotWrite::RecordInLog(meta.clone()));
         snapshots.marking.push((write, meta));
         self.common.note(|_| format!("own snapshot {at} is durable -> write its mark"));
     }

@@ -366,7 +366,7 @@ impl Storage {
                     Ok(_) => {}
                 },
                 // The file of the node's own snapshot exists already.
-                SnapshotWrite::Mark(_) => {}
+                SnapshotWrite::RecordInLog(_) => {}
             }
         }
         Ok(())
@@ -384,7 +384,7 @@ impl Storage {
             let (meta, installed) = match operation {
                 SnapshotWrite::Chunk { .. } => continue,
                 SnapshotWrite::Install(meta) => (meta, true),
-                SnapshotWrite::Mark(meta) => (meta, false),
+                SnapshotWrite::RecordInLog(meta) => (meta, false),
             };
             if refused.contains(&(write.id, meta.position)) || is_marked_or_superseded(state, meta)
             {
@@ -484,7 +484,7 @@ fn possible_records(writes: &[Write]) -> Vec<Record<Bytes>> {
     let mut records = Vec::new();
     for write in writes {
         for operation in &write.snapshots {
-            if let SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta) = operation {
+            if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
                 records.push(
                     LogRecord::SnapshotMark { meta: meta.clone(), restarts_log: true }.encode(),
                 );

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::wal_support::stored::{StoredForm, set_form};
+use crate::wal_support::stored::{FileEncoding, set_encoding};
 use crate::{wal_crash, wal_props, wal_recovery};
 use proptest::prelude::*;
 use raft_core::storage::disk::Disk;
@@ -13,7 +13,7 @@ use raft_core::storage::simulated_disk::SimulatedDisk;
 
 const SECRET: &[u8] = &[3; 32];
 
-const ENCRYPTED: StoredForm = StoredForm {
+const ENCRYPTED: FileEncoding = FileEncoding {
     open: open_encrypted,
     head_bytes: HEAD_BYTES,
     decode: |stored| decrypt_file(SECRET, stored),
@@ -34,7 +34,7 @@ macro_rules! with_encrypted_files {
         $($(
             #[test]
             fn $test() {
-                set_form(ENCRYPTED);
+                set_encoding(ENCRYPTED);
                 $module::$test();
             }
         )*)*
@@ -83,7 +83,7 @@ proptest! {
 
     #[test]
     fn recovery_returns_all_acknowledged_writes(actions in wal_props::actions()) {
-        set_form(ENCRYPTED);
+        set_encoding(ENCRYPTED);
         wal_props::check(actions);
     }
 }

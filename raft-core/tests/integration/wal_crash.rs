@@ -415,7 +415,7 @@ fn an_outdated_snapshot_is_not_marked() {
     storage.write(&[entries(1, 1, 2, 3, 10)]).expect("a healthy disk");
     let mut writer = storage.snapshots().writer(at(2, 1), &membership()).expect("a healthy disk");
     writer.write_piece(b"ours").expect("a healthy disk");
-    let late = SnapshotWrite::Mark(writer.finish().expect("a healthy disk"));
+    let late = SnapshotWrite::RecordInLog(writer.finish().expect("a healthy disk"));
 
     let (meta, data) = leader_snapshot(at(50, 4));
     let chunk = SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data };

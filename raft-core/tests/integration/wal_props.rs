@@ -138,7 +138,7 @@ impl World {
                 let snapshots = self.storage().snapshots().clone();
                 let mut writer = snapshots.writer(position, &membership()).expect("the disk works");
                 writer.write_piece(position.to_string().as_bytes()).expect("the disk works");
-                let mark = SnapshotWrite::Mark(writer.finish().expect("the disk works"));
+                let mark = SnapshotWrite::RecordInLog(writer.finish().expect("the disk works"));
                 self.id += 1;
                 self.write(&[Write { snapshots: vec![mark], ..write(self.id) }]);
             }

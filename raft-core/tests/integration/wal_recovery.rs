@@ -353,7 +353,7 @@ pub fn if_the_newest_snapshot_is_damaged_the_older_one_is_used() {
         .writer(at(6, 1), &crate::wal_support::membership())
         .expect("the disk works");
     writer.write_piece(b"again").expect("the disk works");
-    let mark = SnapshotWrite::Mark(writer.finish().expect("the disk works"));
+    let mark = SnapshotWrite::RecordInLog(writer.finish().expect("the disk works"));
     storage.write(&[Write { snapshots: vec![mark], ..write(1) }]).expect("the disk works");
     assert_eq!(recovered(&disk).snapshot.map(|meta| meta.position), Some(at(6, 1)));
 
@@ -382,7 +382,7 @@ fn a_removed_snapshot_is_not_the_one_to_fall_back_to() {
         .writer(at(8, 1), &crate::wal_support::membership())
         .expect("the disk works");
     writer.write_piece(b"the next one").expect("the disk works");
-    let mark = SnapshotWrite::Mark(writer.finish().expect("the disk works"));
+    let mark = SnapshotWrite::RecordInLog(writer.finish().expect("the disk works"));
     storage.write(&[Write { snapshots: vec![mark], ..write(1) }]).expect("the disk works");
     remove_old_files(&mut storage).expect("the disk works");
     assert_eq!(snapshot_paths(&disk), ["snap/3-1.snap", "snap/8-1.snap"]);

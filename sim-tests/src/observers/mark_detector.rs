@@ -275,7 +275,7 @@ impl MarkDetector {
                 SnapshotWrite::Install(meta) => {
                     machine_state.issued = machine_state.issued.max(meta.position.index)
                 }
-                SnapshotWrite::Mark(_) => {}
+                SnapshotWrite::RecordInLog(_) => {}
             }
         }
         if let Some(from) = write.truncate_from {

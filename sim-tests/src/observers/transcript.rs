@@ -173,7 +173,7 @@ fn snapshot_write_text(operation: &SnapshotWrite) -> String {
             format!("chunk {}+{} of snapshot {}", offset, data.len(), meta.position)
         }
         SnapshotWrite::Install(meta) => format!("install snapshot {}", meta.position),
-        SnapshotWrite::Mark(meta) => format!("mark snapshot {}", meta.position),
+        SnapshotWrite::RecordInLog(meta) => format!("mark snapshot {}", meta.position),
     }
 }
 

@@ -31,7 +31,7 @@ pub use self::contents::SECTOR_BYTES;
 pub use self::crash::{Crash, CrashEffects};
 pub use self::images::Unsynced;
 use self::names::Tree;
-pub use self::rot::{DamagedFile, FileKind, Rot, StoredForm};
+pub use self::rot::{DamagedFile, FileEncoding, FileKind, Rot};
 use self::state::{Failure, State};
 use super::disk::Disk;
 
@@ -209,7 +209,7 @@ impl SimulatedDisk {
     /// Lets some files be created and grow even when the disk is full (see
     /// [`SimulatedDisk::set_free_bytes`]). `FileKind::Snapshot` exempts snapshots; any other kind
     /// exempts all files except snapshots.
-    pub fn set_room_for(&self, kind: Option<FileKind>) {
+    pub fn exempt_from_space_limit(&self, kind: Option<FileKind>) {
         self.state().room_for = kind;
     }
 
@@ -256,8 +256,8 @@ impl SimulatedDisk {
 
     /// Tells the disk how to decode its files if a process encrypts them. This is needed because
     /// [`SimulatedDisk::rot`] has to read the log.
-    pub fn set_stored_form(&self, form: StoredForm) {
-        self.state().stored_form = form;
+    pub fn set_file_encoding(&self, encoding: FileEncoding) {
+        self.state().file_encoding = encoding;
     }
 
     /// Creates a durable file, replacing any file with this name.

@@ -57,7 +57,7 @@ pub struct DamagedFile {
 
 /// How the contents of a file are stored on the disk: unchanged, or encrypted behind a header.
 #[derive(Clone, Copy)]
-pub struct StoredForm {
+pub struct FileEncoding {
     /// The contents begin after this many bytes: a whole number of pages.
     pub head_bytes: u64,
     /// Turns the stored bytes of a file into its plain contents.
@@ -75,10 +75,10 @@ struct Candidate {
     cut_len_min: u64,
 }
 
-impl Default for StoredForm {
+impl Default for FileEncoding {
     /// The contents are stored unchanged, without encryption.
-    fn default() -> StoredForm {
-        StoredForm { head_bytes: 0, decode: <[u8]>::to_vec }
+    fn default() -> FileEncoding {
+        FileEncoding { head_bytes: 0, decode: <[u8]>::to_vec }
     }
 }
 
@@ -162,7 +162,7 @@ fn candidates(state: &State, kind: FileKind) -> Vec<Candidate> {
         let (mut proven_end, mut cut_len_min) = (u64::MAX, 0);
         if kind == FileKind::Wal && last_used.as_ref().is_none_or(|last| last <= path) {
             let tail = file.durable();
-            proven_end = end_of_proven(&tail, state.stored_form);
+            proven_end = end_of_proven(&tail, state.file_encoding);
             // Never cut off a batch. Otherwise the next write could restore the length of the file,
             // and nobody could detect that the batch is missing.
             cut_len_min = end_of_use(&file.live).max(end_of_use(&tail));
@@ -211,7 +211,7 @@ fn is_segment(path: &str) -> bool {
 /// The last segment that contains a durable batch. That batch proves that all earlier segments were
 /// synced.
 fn last_used_segment(state: &State) -> Option<String> {
-    let first_batch = state.stored_form.head_bytes / SECTOR_BYTES as u64 + SECTORS_PER_PAGE;
+    let first_batch = state.file_encoding.head_bytes / SECTOR_BYTES as u64 + SECTORS_PER_PAGE;
     let segments = state.durable.names.iter().rev().filter(|(path, _)| is_segment(path));
     let mut used = segments.filter(|(_, inode)| {
         let durable = state.files[inode].durable();
@@ -223,10 +223,10 @@ fn last_used_segment(state: &State) -> Option<String> {
 /// The first sector of a segment's last batch. All earlier sectors are known to be durable: the
 /// header page is synced before the segment is renamed, and each earlier batch is followed by
 /// another one.
-fn end_of_proven(segment: &Contents, stored_form: StoredForm) -> u64 {
+fn end_of_proven(segment: &Contents, file_encoding: FileEncoding) -> u64 {
     let mut bytes = vec![0; segment.len as usize];
     segment.read(0, &mut bytes);
-    let bytes = (stored_form.decode)(&bytes);
+    let bytes = (file_encoding.decode)(&bytes);
     let Some(Ok(header)) = bytes.get(..PAGE).map(SegmentHeader::decode) else { return 0 };
     let checksum = SegmentChecksum::new(header.salt);
     let (mut last, mut end) = (PAGE as u64, PAGE as u64);
@@ -235,7 +235,7 @@ fn end_of_proven(segment: &Contents, stored_form: StoredForm) -> u64 {
     {
         (last, end) = (end, end + batch.extent());
     }
-    (stored_form.head_bytes + last) / SECTOR_BYTES as u64
+    (file_encoding.head_bytes + last) / SECTOR_BYTES as u64
 }
 
 /// The byte offset at which the last sector that is not all zero ends.

@@ -11,7 +11,7 @@ use twox_hash::XxHash64;
 use super::contents::File;
 use super::names::{Change, Tree, folder};
 use super::rng::Rng;
-use super::{FileKind, Op, OpKind, StoredForm};
+use super::{FileEncoding, FileKind, Op, OpKind};
 
 pub(super) struct State {
     /// The files by inode number.
@@ -44,7 +44,7 @@ pub(super) struct State {
     pub(super) hold_syncs: bool,
     /// The files whose syncs wait because of `hold_syncs`.
     pub(super) held_syncs: Vec<Arc<str>>,
-    pub(super) stored_form: StoredForm,
+    pub(super) file_encoding: FileEncoding,
     pub(super) random: RandomStreams,
     pub(super) ops: u64,
     pub(super) log: VecDeque<Op>,
@@ -100,7 +100,7 @@ impl State {
             room_for: None,
             hold_syncs: false,
             held_syncs: Vec::new(),
-            stored_form: StoredForm::default(),
+            file_encoding: FileEncoding::default(),
             random: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
             ops: 0,
             log: VecDeque::new(),

@@ -65,7 +65,7 @@ pub fn write(write: &Write) -> String {
                 format!("snapshot {} bytes {offset}..{}", meta.position, offset + data.len() as u64)
             }
             SnapshotWrite::Install(meta) => format!("install snapshot {}", meta.position),
-            SnapshotWrite::Mark(meta) => format!("mark snapshot {}", meta.position),
+            SnapshotWrite::RecordInLog(meta) => format!("mark snapshot {}", meta.position),
         });
     }
     if let Some(hard_state) = write.hard_state {

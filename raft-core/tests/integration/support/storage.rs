@@ -64,7 +64,8 @@ impl Model {
     /// Applies a write, but skips the snapshots whose positions are listed in `damaged`.
     pub fn apply_except(&mut self, write: &Write, damaged: &[LogPosition]) {
         for operation in &write.snapshots {
-            let (SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta)) = operation else {
+            let (SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta)) = operation
+            else {
                 continue;
             };
             if damaged.contains(&meta.position) || meta.position.index <= self.snapshot_index() {

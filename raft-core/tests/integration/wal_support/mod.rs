@@ -111,7 +111,7 @@ pub fn formed_model() -> Model {
 pub enum Step {
     /// Writes all of these in one batch.
     Write(Vec<Write>),
-    /// Takes a snapshot at this position, then records it in the log (`SnapshotWrite::Mark`) with
+    /// Takes a snapshot at this position, then writes its mark (`SnapshotWrite::RecordInLog`) with
     /// this write id.
     Snapshot(LogPosition, u64),
     /// Writes an empty batch, as an idle node does. It proves that the batch before it was synced.
@@ -158,7 +158,7 @@ impl Run {
                 Step::Snapshot(position, id) => {
                     let mut writer = storage.snapshots().writer(*position, &membership())?;
                     writer.write_piece(format!("our state at {position}").as_bytes())?;
-                    let mark = SnapshotWrite::Mark(writer.finish()?);
+                    let mark = SnapshotWrite::RecordInLog(writer.finish()?);
                     let write = Write { snapshots: vec![mark], ..write(*id) };
                     self.write(&mut storage, &[write])?;
                 }

@@ -11,7 +11,7 @@ use raft_core::storage::format::SECTOR;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 
 #[derive(Clone, Copy)]
-pub struct StoredForm {
+pub struct FileEncoding {
     /// Wraps the simulated disk in the `Disk` that a node uses.
     pub open: fn(&SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError>,
     /// How many bytes are stored before the contents of a file.
@@ -24,8 +24,8 @@ pub struct StoredForm {
 }
 
 thread_local! {
-    static FORM: Cell<StoredForm> = const {
-        Cell::new(StoredForm {
+    static ENCODING: Cell<FileEncoding> = const {
+        Cell::new(FileEncoding {
             open: |disk| Ok(Arc::new(disk.clone())),
             head_bytes: 0,
             decode: <[u8]>::to_vec,
@@ -36,26 +36,26 @@ thread_local! {
 
 /// Sets how files are stored for the rest of the current test.
 #[cfg(feature = "encryption")]
-pub fn set_form(form: StoredForm) {
-    FORM.set(form);
+pub fn set_encoding(encoding: FileEncoding) {
+    ENCODING.set(encoding);
 }
 
 pub fn disk_of_node(disk: &SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError> {
-    (FORM.get().open)(disk)
+    (ENCODING.get().open)(disk)
 }
 
 pub fn contents(disk: &SimulatedDisk, path: &str) -> Vec<u8> {
-    (FORM.get().decode)(&disk.contents(path).expect("the file is there"))
+    (ENCODING.get().decode)(&disk.contents(path).expect("the file is there"))
 }
 
 pub fn put(disk: &SimulatedDisk, path: &str, contents: &[u8]) {
     let replaced = disk.contents(path).expect("the file is there");
-    disk.put(path, &(FORM.get().encode)(&replaced, contents));
+    disk.put(path, &(ENCODING.get().encode)(&replaced, contents));
 }
 
 /// Changes bytes that are durable.
 pub fn overwrite(disk: &SimulatedDisk, path: &str, offset: u64, bytes: &[u8]) {
-    let StoredForm { head_bytes, encode, .. } = FORM.get();
+    let FileEncoding { head_bytes, encode, .. } = ENCODING.get();
     let mut new = contents(disk, path);
     let end = offset as usize + bytes.len();
     new[offset as usize..end].copy_from_slice(bytes);
@@ -67,9 +67,9 @@ pub fn overwrite(disk: &SimulatedDisk, path: &str, offset: u64, bytes: &[u8]) {
 
 /// Flips a stored bit. In an encrypted file, this garbles 16 bytes of the decrypted contents.
 pub fn flip_bit(disk: &SimulatedDisk, path: &str, bit: u64) {
-    disk.flip_bit(path, FORM.get().head_bytes * 8 + bit);
+    disk.flip_bit(path, ENCODING.get().head_bytes * 8 + bit);
 }
 
 pub fn cut(disk: &SimulatedDisk, path: &str, len: u64) {
-    disk.cut(path, FORM.get().head_bytes + len);
+    disk.cut(path, ENCODING.get().head_bytes + len);
 }

@@ -666,7 +666,7 @@ impl<A: App> ClusterRules<A> {
             disk.issued.push(entry.position);
         }
         for operation in &write.snapshots {
-            if let SnapshotWrite::Install(meta) | SnapshotWrite::Mark(meta) = operation {
+            if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
                 self.ledger.check_committed(meta.position)?;
             }
             if let SnapshotWrite::Install(meta) = operation {
@@ -734,7 +734,7 @@ impl DiskRecord {
         self.durable.persist(write);
         self.unsynced_chunks.drain(..snapshots::chunk_positions(write).count());
         for operation in &write.snapshots {
-            if let SnapshotWrite::Mark(meta) = operation {
+            if let SnapshotWrite::RecordInLog(meta) = operation {
                 self.retained.add_snapshot(meta.position.index);
             }
         }

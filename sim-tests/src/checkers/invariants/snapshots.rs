@@ -101,7 +101,7 @@ pub fn check_kept_log(
 pub fn chunk_positions(write: &Write) -> impl Iterator<Item = LogPosition> {
     write.snapshots.iter().filter_map(|it| match it {
         SnapshotWrite::Chunk { meta, .. } => Some(meta.position),
-        SnapshotWrite::Install(_) | SnapshotWrite::Mark(_) => None,
+        SnapshotWrite::Install(_) | SnapshotWrite::RecordInLog(_) => None,
     })
 }
 

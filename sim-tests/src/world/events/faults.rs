@@ -122,7 +122,7 @@ impl<A: App> World<A> {
         }
         for host in self.hosts.iter() {
             host.disk.set_full(host.faults.is_disk_full);
-            host.disk.set_room_for(host.faults.room_for);
+            host.disk.exempt_from_space_limit(host.faults.room_for);
             host.disk.set_extra_delay(host.faults.disk_delay);
         }
     }
