@@ -216,7 +216,7 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         continue;
                     }
                     let before = thread_cpu_time();
-                    let run = if args.trace { run::run_with_notes::<Kv> } else { run::run::<Kv> };
+                    let run = if args.trace { run::run_with_tracing::<Kv> } else { run::run::<Kv> };
                     let summary = run(plan.clone());
                     let cpu = thread_cpu_time() - before;
                     let is_deterministic = !args.twice || run::run::<Kv>(plan.clone()) == summary;

@@ -28,7 +28,7 @@ pub fn run<A: Checked>(plan: Plan) -> RunSummary {
 
 /// Runs the plan as [`run`] does, and lets every node describe its decisions as text, which is not
 /// printed. This must not change the result of the run.
-pub fn run_with_notes<A: Checked>(plan: Plan) -> RunSummary {
+pub fn run_with_tracing<A: Checked>(plan: Plan) -> RunSummary {
     traced_world::<A>(plan).run()
 }
 

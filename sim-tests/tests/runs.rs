@@ -114,8 +114,8 @@ fn another_process_gives_the_same_hash() {
 }
 
 #[test]
-fn recording_notes_changes_nothing() {
-    assert_eq!(run::run::<Kv>(generate(9)), run::run_with_notes::<Kv>(generate(9)));
+fn tracing_changes_nothing() {
+    assert_eq!(run::run::<Kv>(generate(9)), run::run_with_tracing::<Kv>(generate(9)));
 }
 
 #[test]

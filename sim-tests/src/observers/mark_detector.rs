@@ -247,7 +247,8 @@ impl MarkDetector {
                 if Index::ZERO < *prev =>
             {
                 let short = raft.log().last().index < *prev;
-                let (too_short, other) = (Mark::AppendRefusedShort, Mark::AppendRefusedConflict);
+                let (too_short, other) =
+                    (Mark::AppendRefusedLogTooShort, Mark::AppendRefusedConflict);
                 self.marks.hit(if short { too_short } else { other });
             }
             _ => {}

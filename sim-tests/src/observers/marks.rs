@@ -210,7 +210,7 @@ described_enum! {
     /// a message of an older term arrived
     OlderTermArrived,
     /// an append was refused: the log was too short
-    AppendRefusedShort,
+    AppendRefusedLogTooShort,
     /// an append was refused: the log had a conflicting entry
     AppendRefusedConflict,
     /// an append repeated entries that the log already had
