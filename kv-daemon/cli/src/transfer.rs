@@ -229,8 +229,13 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
 
 /// Explains a failed first request to the target. The usual hints name the options of the source.
 fn with_target_hint(error: Error) -> CliError {
-    let hint = "its token and certificates are set with --dest-token, --dest-ca and --dest-cert";
-    let message = format!("the other cluster: {error} ({hint})");
+    let message = match &error {
+        Error::Denied(_) => {
+            "the other cluster denies access; set its token with KV_DEST_TOKEN or --dest-token"
+                .to_owned()
+        }
+        _ => format!("the other cluster: {error} (for TLS, see --dest-ca and --dest-cert)"),
+    };
     CliError::new(CliError::from(error).code, message)
 }
 

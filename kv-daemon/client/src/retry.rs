@@ -155,7 +155,7 @@ impl Client {
     /// a single cluster.
     ///
     /// # Errors
-    /// No server could answer.
+    /// No server could answer, or the token was refused ([`Error::Denied`]).
     pub async fn shard_map(&self) -> Result<Option<ShardMap>, Error> {
         let deadline = Instant::now() + self.settings().timeout;
         match self.fetch_map(deadline).await {
@@ -235,6 +235,7 @@ impl Client {
                     routes.on_no_map();
                     return None;
                 }
+                401 | 403 => last_error = Some(Error::Denied(problem(&reply))),
                 _ => {
                     let problem = problem(&reply);
                     last_error =

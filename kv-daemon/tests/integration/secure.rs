@@ -353,7 +353,7 @@ fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
         kv_output(run.output().unwrap())
     };
     let refused = mirror(&[]);
-    assert!(refused.code == Some(3) && refused.err.contains("--dest-token"), "{refused:?}");
+    assert!(refused.code == Some(7) && refused.err.contains("--dest-token"), "{refused:?}");
     let let_in = mirror(&["--dest-token", &token]);
     assert!(let_in.code == Some(2) && let_in.err.contains("same cluster"), "{let_in:?}");
 }
