@@ -35,6 +35,9 @@ pub const CLUSTERS_MAX: u8 = 4;
 /// The largest number of machines in a plan.
 pub const MACHINES_MAX: u8 = 12;
 
+/// How much a clock may run too fast or too slow, in parts per million.
+const DRIFT_PPM_MAX: u32 = 100_000;
+
 /// A plan. A field that is missing in the text has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -285,8 +288,23 @@ impl Plan {
         self.voters + self.learners + self.spares
     }
 
-    /// Returns an error message if a line names a machine or cluster that does not exist.
+    /// Returns an error message if a line names a machine or cluster that does not exist, or if a
+    /// clock drifts too much.
     pub fn validation_error(&self) -> Option<String> {
+        self.missing_target_error().or_else(|| self.drift_error())
+    }
+
+    fn drift_error(&self) -> Option<String> {
+        let later = self.faults.iter().filter_map(|fault| match &fault.what {
+            Fault::Drift { ppm, .. } => Some(ppm),
+            _ => None,
+        });
+        let ppm =
+            self.drift_ppm.iter().chain(later).find(|it| DRIFT_PPM_MAX < it.unsigned_abs())?;
+        Some(format!("a drift of {ppm} ppm; -{DRIFT_PPM_MAX} to {DRIFT_PPM_MAX} are allowed"))
+    }
+
+    fn missing_target_error(&self) -> Option<String> {
         let machines = (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
         let clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
         let missing: Vec<String> = machines.chain(clusters).collect();

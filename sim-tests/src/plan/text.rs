@@ -229,6 +229,17 @@ mod tests {
         assert_eq!(text, "cut links=(around=m1) lasts=2s flaps=1ms");
     }
 
+    /// A drift of -1,000,000 would stop the clock, and cause a division by zero.
+    #[test]
+    fn a_drift_outside_its_range_is_refused() {
+        let refusal = |line: &str| line.parse::<Plan>().expect("a plan").validation_error();
+        let expected = Some("a drift of -1000000 ppm; -100000 to 100000 are allowed".to_owned());
+        assert_eq!(refusal(r#"{"drift_ppm":[0,-1000000]}"#), expected);
+        let line = r#"{"at":"1s","fault":"drift","target":"leader","ppm":-1000000}"#;
+        assert_eq!(refusal(line), expected);
+        assert_eq!(refusal(r#"{"drift_ppm":[100000,-100000]}"#), None);
+    }
+
     #[test]
     fn missing_machines_and_clusters_are_refused() {
         let refusal = |line: &str| {
