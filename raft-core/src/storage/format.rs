@@ -148,8 +148,7 @@ impl SegmentChecksum {
     /// `[offset in the file, 0]`. For a record, it is `[batch number, offset in the batch]`.
     fn crc(&self, position: [u64; 2], parts: &[&[u8]]) -> u32 {
         let mut hasher = self.salted.clone();
-        hasher.update(&position[0].to_le_bytes());
-        hasher.update(&position[1].to_le_bytes());
+        hasher.update(position.map(u64::to_le_bytes).as_flattened());
         parts.iter().for_each(|part| hasher.update(part));
         hasher.finalize()
     }

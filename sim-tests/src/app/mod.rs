@@ -58,7 +58,7 @@ impl fmt::Display for LogIndex {
 
 /// An application: a state machine and its clients.
 pub trait App: Sized + fmt::Debug + 'static {
-    /// The replicated state.
+    /// The replicated state. Equal states must give snapshots with equal bytes.
     type State: StateMachine;
     /// A request of a client.
     type Request: Clone + fmt::Debug;
@@ -77,8 +77,11 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn is_write(request: &Self::Request) -> bool;
     /// A digest of a reply; equal replies have equal digests.
     fn digest_reply(reply: &<Self::State as StateMachine>::Reply) -> u64;
-    /// A digest of the whole state; equal states have equal digests.
-    fn digest(state: &Self::State) -> u64;
+    /// A digest that is compared more often than [`whole_digest`], and so should be cheaper. It may
+    /// leave out large parts of the state that never change once they are written.
+    fn partial_digest(state: &Self::State) -> u64 {
+        whole_digest(state)
+    }
     /// Checks an invariant of the state, for example that no money is lost.
     ///
     /// # Errors
@@ -268,9 +271,9 @@ pub enum CallStep<A: App> {
 }
 
 /// A digest of a whole state, taken from the bytes of its snapshot.
-pub fn state_digest(state: &impl StateMachine, seed: u64) -> u64 {
+pub fn whole_digest(state: &impl StateMachine) -> u64 {
     use std::hash::Hasher;
-    let mut digest = XxHash64::with_seed(seed);
+    let mut digest = XxHash64::default();
     let mut source = state.snapshot();
     while let Some(piece) = source.next_piece() {
         digest.write(&piece);

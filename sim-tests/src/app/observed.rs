@@ -6,13 +6,37 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
-use raft_core::types::LogPosition;
+use raft_core::types::{Index, LogPosition};
 
-use super::App;
+use super::{App, whole_digest};
 
-/// The whole state is checked only at log indexes that are multiples of this number, because
-/// computing its digest is slow.
+/// States are compared only at log indexes that are multiples of this number, because computing a
+/// digest is slow.
 pub const DIGEST_EVERY: u64 = 16;
+
+/// At multiples of this number, the comparison includes what [`App::partial_digest`] leaves out.
+const WHOLE_DIGEST_EVERY: u64 = 8 * DIGEST_EVERY;
+
+/// The digests of one state.
+#[derive(Clone, Copy, Debug)]
+pub struct StateDigest {
+    /// The result of [`App::partial_digest`].
+    pub partial: u64,
+    /// The result of [`whole_digest`], if it was computed.
+    pub whole: Option<u64>,
+}
+
+impl StateDigest {
+    /// The digests that are due for a state that has applied the log up to `index`.
+    pub fn at<A: App>(index: Index, state: &A::State) -> StateDigest {
+        let whole = index.0.is_multiple_of(WHOLE_DIGEST_EVERY).then(|| whole_digest(state));
+        StateDigest { partial: A::partial_digest(state), whole }
+    }
+
+    fn whole<A: App>(state: &A::State) -> StateDigest {
+        StateDigest { partial: A::partial_digest(state), whole: Some(whole_digest(state)) }
+    }
+}
 
 /// The state machine of an application, and a record of its events.
 pub struct ObservedState<A: App> {
@@ -33,13 +57,13 @@ pub enum StateEvent {
         command: Bytes,
         /// Digest of this reply and all before it, since the last restore.
         replies_digest: u64,
-        /// Digest of the whole state; `None` unless the index is a multiple of [`DIGEST_EVERY`].
-        state_digest: Option<u64>,
+        /// `None` unless the index is a multiple of [`DIGEST_EVERY`].
+        state_digest: Option<StateDigest>,
     },
     /// The state machine was restored from a snapshot.
     Restored {
-        /// Digest of the whole state.
-        state_digest: u64,
+        /// The digests of the restored state.
+        state_digest: StateDigest,
     },
     /// The application reports that its state is wrong.
     Invalid {
@@ -77,7 +101,7 @@ impl<A: App> StateMachine for ObservedState<A> {
             self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 ^ A::digest_reply(&reply);
         let is_due = at.index.0.is_multiple_of(DIGEST_EVERY);
-        let state_digest = is_due.then(|| A::digest(&self.inner));
+        let state_digest = is_due.then(|| StateDigest::at::<A>(at.index, &self.inner));
         let (command, replies_digest) = (command.clone(), self.replies_digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
         self.events.get_mut().push(applied);
@@ -96,7 +120,7 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.inner.restore(step)?;
         if ends {
             self.replies_digest = 0;
-            let state_digest = A::digest(&self.inner);
+            let state_digest = StateDigest::whole::<A>(&self.inner);
             self.events.get_mut().push(StateEvent::Restored { state_digest });
         }
         Ok(())

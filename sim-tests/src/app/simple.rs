@@ -10,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
-use super::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, state_digest};
+use super::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, whole_digest};
 use crate::plan::ClientOp;
 
 /// A state machine that can be simulated. Every `SimpleApp` is an [`App`].
@@ -56,10 +56,6 @@ impl<S: SimpleApp> App for S {
         let mut digest = XxHash64::with_seed(0);
         reply.hash(&mut digest);
         digest.finish()
-    }
-
-    fn digest(state: &S) -> u64 {
-        state_digest(state, 0)
     }
 
     fn validate(state: &S) -> Result<(), String> {
@@ -131,6 +127,6 @@ impl<S: SimpleApp> Call<S> for SimpleCall<S> {
     }
 
     fn read(&self, _now: Time, state: &S) -> Option<Result<u64, SimpleFailure>> {
-        Some(Ok(S::digest(state)))
+        Some(Ok(whole_digest(state)))
     }
 }

@@ -9,7 +9,7 @@ use kv_service::codec;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Condition, Expiry, Failure, LeaseAction, ListQuery, ListShape, Listed, OperationResult,
-    Outcome, ReadLevel, Reason, Request, RevisionMatch,
+    Outcome, ReadLevel, Reason, Record, Request, RevisionMatch, TransactionResult,
 };
 use kv_service::store::command::{Command, Compare, Field, Keys, Operation, Relation, Reply, Test};
 use kv_service::store::shared::SharedStore;
@@ -20,7 +20,7 @@ use twox_hash::XxHash64;
 use super::sharding::{self, member_id, shard_map};
 use super::tasks;
 use crate::app::task::Task;
-use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, state_digest};
+use crate::app::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId};
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan};
 
 /// The key-value service.
@@ -51,8 +51,11 @@ impl App for Kv {
             // code: on a disk, a sector of zeroes looks as if it was never written.
             let zeroes = op.size.is_multiple_of(2);
             let len = value.len().max(op.size as usize);
-            let filler = |at: usize| if zeroes && (at / 1024).is_multiple_of(2) { 0 } else { b'x' };
-            value.extend((value.len()..len).map(filler));
+            value.reserve_exact(len - value.len());
+            for kib in 0..len.div_ceil(1024) {
+                let filler = if zeroes && kib.is_multiple_of(2) { 0 } else { b'x' };
+                value.resize(len.min((kib + 1) * 1024), filler);
+            }
             Bytes::from(value)
         };
         let level = match op.kind {
@@ -111,11 +114,10 @@ impl App for Kv {
 
     fn digest_reply(reply: &Reply) -> u64 {
         // Each kind of reply uses a different constant, so that the digests differ.
-        let mix = |a: u64, b: u64| (a ^ b).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23);
         match reply {
-            Reply::Transaction(result) => {
-                let answer = Ok(Answer::Transaction(result.clone()));
-                XxHash64::oneshot(1, &codec::encode_result(&answer).to_bytes())
+            Reply::Transaction(TransactionResult { succeeded, revision, operations }) => {
+                let head = mix(mix(1, u64::from(*succeeded)), *revision);
+                operations.iter().map(digest_result).fold(head, mix)
             }
             Reply::Refused(_) => 2,
             Reply::Compacted { oldest } => mix(8, *oldest),
@@ -137,8 +139,13 @@ impl App for Kv {
         }
     }
 
-    fn digest(state: &SharedStore) -> u64 {
-        state_digest(state, state.revision())
+    /// Leaves out the contents of the history and of the saved answers, which are most of the
+    /// state.
+    fn partial_digest(state: &SharedStore) -> u64 {
+        let store = state.view();
+        let (changes, answers) = (store.history_size(), store.answers_size());
+        let numbers = [store.oldest_revision(), changes.0, changes.1, answers.0, answers.1];
+        numbers.into_iter().fold(store.without_history().without_answers().digest(), mix)
     }
 
     fn due_commands(
@@ -219,6 +226,35 @@ impl App for Kv {
     fn reencode_answer(answer: KvResult) -> KvResult {
         let bytes = codec::encode_result(&answer).to_bytes();
         codec::decode_result(&bytes).expect("an encoded message can be decoded")
+    }
+}
+
+/// Combines two numbers of a digest.
+fn mix(a: u64, b: u64) -> u64 {
+    (a.rotate_left(23) ^ b).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// The digest of one result of a transaction.
+fn digest_result(result: &OperationResult) -> u64 {
+    let of_bytes = |bytes: &Bytes| XxHash64::oneshot(0, bytes);
+    let of_record = |Record { value, create_revision, mod_revision, version, lease }: &Record| {
+        [*create_revision, *mod_revision, *version, *lease].into_iter().fold(of_bytes(value), mix)
+    };
+    match result {
+        OperationResult::Put { created, version } => mix(mix(1, u64::from(*created)), *version),
+        OperationResult::Deleted { deleted } => mix(2, *deleted),
+        OperationResult::Got(record) => mix(3, record.as_ref().map_or(0, of_record)),
+        OperationResult::Listed(listed) => {
+            let Listed { shape, items, count, next, revision, slots_digest } = &**listed;
+            let next = next.as_ref().map_or(0, of_bytes);
+            let items = items.iter().map(|(key, record)| mix(of_bytes(key), of_record(record)));
+            let head = [*shape as u64, *count, next, *revision, *slots_digest];
+            head.into_iter().chain(items).fold(4, mix)
+        }
+        OperationResult::Expires { found } => mix(5, u64::from(*found)),
+        OperationResult::Transaction { succeeded, results } => {
+            mix(mix(6, u64::from(*succeeded)), u64::from(*results))
+        }
     }
 }
 
@@ -408,9 +444,11 @@ impl Call<Kv> for KvCall {
 
 #[cfg(test)]
 mod tests {
-    use kv_service::request::{Record, TransactionResult};
+    use raft_core::state_machine::StateMachine;
+    use raft_core::types::{LogPosition, NodeId};
 
     use super::*;
+    use crate::app::whole_digest;
     use crate::plan::generate;
 
     /// Stored answers outlive a client's last retry. Otherwise a late retry of a write would be
@@ -442,6 +480,31 @@ mod tests {
         ];
         let result = TransactionResult { succeeded: true, revision: 9, operations };
         assert_eq!(last_revision(&Ok(Answer::Transaction(result))), Some(9));
+    }
+
+    #[test]
+    fn the_partial_digest_covers_keys_and_the_number_of_answers() {
+        let store = |value: &'static str, retry_key: Option<&'static str>| {
+            let (key, condition) = (key_name(1), Condition::default());
+            let put = Request::Put { key, value: value.into(), condition };
+            let request = put.with_retry_key(retry_key.map(Bytes::from));
+            let (mut store, me) = (SharedStore::new(), NodeId(1));
+            let (leader, leader_term) = (Some(me), Some(Term(1)));
+            let view = NodeView { me, leader, leader_term, contact: None, restoring: false };
+            let mut call = KvCall::new(request, Time::NEVER, 0, false);
+            let CallStep::Propose(command) = call.step(Time(0), &view, &store, CallInput::Begin)
+            else {
+                panic!("a leader proposes a put");
+            };
+            store.apply(LogPosition::new(Index(1), Term(1)), &command);
+            (Kv::partial_digest(&store), whole_digest(&store))
+        };
+        let (partial, whole) = store("a", Some("x"));
+        assert_ne!(store("b", Some("x")).0, partial, "another value");
+        assert_ne!(store("a", None).0, partial, "no saved answer");
+        let (other_partial, other_whole) = store("a", Some("y"));
+        assert_eq!(other_partial, partial);
+        assert_ne!(other_whole, whole, "only the whole digest covers the content of an answer");
     }
 
     #[test]

@@ -16,13 +16,13 @@ use super::marks::{Mark, Marks};
 use super::trace::{Exit, MachineEvent, OpEnd, TraceEvent};
 use super::{Observer, View};
 use crate::app::App;
-use crate::plan::{CLUSTERS_MAX, Cluster, Machine};
+use crate::plan::{CLUSTERS_MAX, Cluster, Machine, PerMachine};
 use crate::rules::CheckResult;
 
 #[derive(Default)]
 pub struct MarkDetector {
     marks: Marks,
-    machines: BTreeMap<Machine, MachineState>,
+    machines: PerMachine<MachineState>,
     /// By cluster and term: the first machine that became a candidate.
     candidates: BTreeMap<(Cluster, Term), Machine>,
     elections: Elections,
@@ -123,7 +123,7 @@ impl MarkDetector {
     }
 
     fn machine_state(&mut self, machine: Machine) -> &mut MachineState {
-        self.machines.entry(machine).or_default()
+        &mut self.machines[machine]
     }
 
     fn hit_if(&mut self, mark: Mark, happened: bool) {

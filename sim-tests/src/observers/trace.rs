@@ -9,6 +9,7 @@ use raft_core::storage::error::StorageError;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Time};
 use raft_core::write::{Recovered, SnapshotMeta, Write};
 
+use crate::app::observed::StateDigest;
 use crate::app::task::TaskStep;
 use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Fault, Machine, MachineSet};
@@ -95,11 +96,11 @@ pub enum MachineEvent<'a> {
         /// Digest of the state machine's replies to this command and to all earlier commands since
         /// the last `Restored`.
         replies_digest: u64,
-        /// Digest of the whole state after the command. Computed only at some indexes.
-        state_digest: Option<u64>,
+        /// The digests of the state after the command. Computed only at some indexes.
+        state_digest: Option<StateDigest>,
     },
     /// The state machine was restored from a snapshot.
-    Restored { meta: &'a SnapshotMeta, state_digest: u64 },
+    Restored { meta: &'a SnapshotMeta, state_digest: StateDigest },
     /// The replica sent a message. A [`TraceEvent::InFlight`] follows for each copy.
     Sent(&'a Message),
     /// The consensus core describes a decision as text. In a traced run it describes every
@@ -111,7 +112,8 @@ pub enum MachineEvent<'a> {
     /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
     /// The snapshot is durable. A write that records the snapshot in the log follows.
-    SnapshotWritten(&'a SnapshotMeta),
+    /// `whole_digest` is the digest of the bytes that the state machine has given for it.
+    SnapshotWritten { meta: &'a SnapshotMeta, whole_digest: u64 },
     /// The snapshot could not be written.
     SnapshotFailed(LogPosition),
 }

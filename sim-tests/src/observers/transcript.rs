@@ -154,7 +154,9 @@ fn machine_event_text(event: &MachineEvent<'_>) -> Option<String> {
         MachineEvent::Applied { at, .. } => format!("applies {at}"),
         MachineEvent::Restored { meta, .. } => format!("has restored snapshot {}", meta.position),
         MachineEvent::SnapshotBegun(position) => format!("begins snapshot {position}"),
-        MachineEvent::SnapshotWritten(meta) => format!("has written snapshot {}", meta.position),
+        MachineEvent::SnapshotWritten { meta, .. } => {
+            format!("has written snapshot {}", meta.position)
+        }
         MachineEvent::SnapshotFailed(position) => format!("cannot write snapshot {position}"),
         MachineEvent::Received
         | MachineEvent::Stepped

@@ -13,7 +13,7 @@ pub struct Clock {
     ppm: i32,
 }
 
-const MILLION: i128 = 1_000_000;
+const MILLION: u64 = 1_000_000;
 
 impl Clock {
     /// A clock that shows `local` at world time 0.
@@ -32,8 +32,9 @@ impl Clock {
         if self.ppm == 0 {
             return Time(self.local + (now.0 - self.world));
         }
-        let passed = i128::from(now.0 - self.world);
-        Time(self.local + (passed * (MILLION + i128::from(self.ppm)) / MILLION) as u64)
+        // Whole millions and the rest are scaled separately, so that 64 bits are enough.
+        let (passed, speed) = (now.0 - self.world, self.speed());
+        Time(self.local + passed / MILLION * speed + passed % MILLION * speed / MILLION)
     }
 
     /// The earliest world time at which the clock shows `local` or more. If the clock reached
@@ -46,9 +47,13 @@ impl Clock {
         if self.ppm == 0 {
             return Time(self.world + left);
         }
-        let left = i128::from(left);
-        let speed = MILLION + i128::from(self.ppm);
-        Time(self.world + ((left * MILLION + speed - 1) / speed) as u64)
+        let speed = self.speed();
+        Time(self.world + left / speed * MILLION + (left % speed * MILLION).div_ceil(speed))
+    }
+
+    /// How far the clock advances while world time advances by a million.
+    fn speed(&self) -> u64 {
+        MILLION.saturating_add_signed(self.ppm.into())
     }
 }
 

@@ -9,6 +9,7 @@
 //! This file has the types and small queries. `events/` has the code that changes them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::Hasher;
 use std::time::Duration;
 
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision, NodeState};
@@ -26,6 +27,7 @@ use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{FileRemover, Removal, SegmentJob, StorageOptions, StorageStats};
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
 use raft_core::write::{SnapshotMeta, Write};
+use twox_hash::XxHash64;
 
 use super::call::CallId;
 use super::clock::Clock;
@@ -215,6 +217,8 @@ pub(super) struct SnapshotJob {
     pub(super) membership: Membership,
     pub(super) source: Box<dyn SnapshotSource>,
     pub(super) writer: Option<SnapshotWriter>,
+    /// Hashes the pieces, like [`whole_digest`](crate::app::whole_digest).
+    pub(super) hasher: XxHash64,
     /// All pieces are written. Only the footer is missing.
     pub(super) is_complete: bool,
 }
@@ -331,6 +335,15 @@ impl<A: App> RunningNode<A> {
 }
 
 impl SnapshotJob {
+    pub(super) fn new(
+        position: LogPosition,
+        membership: Membership,
+        source: Box<dyn SnapshotSource>,
+    ) -> SnapshotJob {
+        let hasher = XxHash64::default();
+        SnapshotJob { position, membership, source, writer: None, hasher, is_complete: false }
+    }
+
     /// Does one step: opens the file, writes a piece, or finishes the file and returns its
     /// metadata.
     pub(super) fn step(
@@ -346,7 +359,10 @@ impl SnapshotJob {
             return writer.finish().map(Some);
         }
         match self.source.next_piece() {
-            Some(piece) => writer.write_piece(&piece)?,
+            Some(piece) => {
+                self.hasher.write(&piece);
+                writer.write_piece(&piece)?;
+            }
             None => self.is_complete = true,
         }
         Ok(None)

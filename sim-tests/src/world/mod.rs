@@ -35,7 +35,7 @@ use raft_core::storage::meta::DataDir;
 use raft_core::types::{ClusterId, NodeId, Time};
 
 use crate::app::observed::StateEvent;
-use crate::app::{App, OpId};
+use crate::app::{App, OpId, whole_digest};
 use crate::disk::MachineDisk;
 use crate::observers::Observer;
 use crate::observers::marks::Marks;
@@ -348,7 +348,7 @@ impl<A: App> World<A> {
             if let Some(running) = host.running() {
                 let raft = running.replica.raft();
                 add(raft.term().0 << 32 ^ raft.log().committed().0);
-                add(A::digest(running.replica.state().inner()));
+                add(whole_digest(running.replica.state().inner()));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The event queue: ordered by virtual time, then by a random tie-break, then by the order of
 //! scheduling.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use raft_core::types::Time;
@@ -11,7 +11,7 @@ use crate::plan::Machine;
 use crate::rng::Rng;
 
 /// Something that will happen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// An event of one process. It is ignored if the process has ended or restarted since (the
     /// machine's `incarnation` differs), and is delayed while the process is paused.
@@ -50,7 +50,7 @@ pub(super) enum Event {
 /// gaps in the numbering are the codes of the other `Event` variants.
 ///
 /// Simulated work of a thread or a disk takes effect at the event that marks its end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProcessEvent {
     Start = 1,
     /// The process has read its disk.
@@ -108,34 +108,53 @@ impl Event {
     }
 }
 
+/// The events are kept in three collections, so that the heap with the most traffic stays small.
 pub(super) struct Queue {
-    heap: BinaryHeap<Reverse<Scheduled>>,
-    /// The events of the plan, sorted so that the earliest is last. They are kept out of the heap,
-    /// because thousands of them would slow down every heap operation.
-    planned: Vec<Reverse<Scheduled>>,
+    /// The events of nodes and of the network.
+    heap: BinaryHeap<Scheduled>,
+    /// The timeouts of requests. There are hundreds, because each stays until its time has come.
+    timeouts: BinaryHeap<Scheduled>,
+    /// The thousands of events of the plan, sorted so that the earliest is last.
+    planned: Vec<Scheduled>,
     sequence: u32,
     tie_breaks: Rng,
 }
 
-/// An event with its place in the order of all events.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// An event with its place in the order of all events. The earlier event compares as greater,
+/// because `BinaryHeap` returns its greatest element first.
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Scheduled {
-    at: Time,
-    tie_break: u32,
-    sequence: u32,
+    /// From the highest bits to the lowest: time (64 bits), tie-break (32), sequence number (32).
+    order: u128,
     event: Event,
+}
+
+impl Ord for Scheduled {
+    fn cmp(&self, other: &Scheduled) -> Ordering {
+        other.order.cmp(&self.order)
+    }
+}
+
+impl PartialOrd for Scheduled {
+    fn partial_cmp(&self, other: &Scheduled) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl Queue {
     pub(super) fn new(tie_breaks: Rng) -> Queue {
-        Queue { heap: BinaryHeap::new(), planned: Vec::new(), sequence: 0, tie_breaks }
+        let (heap, timeouts) = (BinaryHeap::new(), BinaryHeap::new());
+        Queue { heap, timeouts, planned: Vec::new(), sequence: 0, tie_breaks }
     }
 
     /// Schedules an event. An event at [`Time::NEVER`] is dropped.
     pub(super) fn push(&mut self, at: Time, event: Event) {
         if at < Time::NEVER {
             let scheduled = self.schedule(at, event);
-            self.heap.push(scheduled);
+            match event {
+                Event::ClientTimeout(..) | Event::CallTimeout(_) => self.timeouts.push(scheduled),
+                _ => self.heap.push(scheduled),
+            }
         }
     }
 
@@ -149,17 +168,18 @@ impl Queue {
     }
 
     pub(super) fn pop(&mut self) -> Option<(Time, Event)> {
-        let next = if self.planned.last() < self.heap.peek() {
-            self.heap.pop()
+        let heap = if self.heap.peek() < self.timeouts.peek() {
+            &mut self.timeouts
         } else {
-            self.planned.pop()
+            &mut self.heap
         };
-        next.map(|Reverse(next)| (next.at, next.event))
+        let next = if self.planned.last() < heap.peek() { heap.pop() } else { self.planned.pop() };
+        next.map(|next| (Time((next.order >> 64) as u64), next.event))
     }
 
-    fn schedule(&mut self, at: Time, event: Event) -> Reverse<Scheduled> {
+    fn schedule(&mut self, at: Time, event: Event) -> Scheduled {
         self.sequence += 1;
-        let tie_break = self.tie_breaks.bits() as u32;
-        Reverse(Scheduled { at, tie_break, sequence: self.sequence, event })
+        let within_time = self.tie_breaks.bits() << 32 | u64::from(self.sequence);
+        Scheduled { order: u128::from(at.0) << 64 | u128::from(within_time), event }
     }
 }

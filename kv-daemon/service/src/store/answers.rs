@@ -20,6 +20,7 @@ use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
+use super::Store;
 use super::ordered_map::OrderedMap;
 use super::record::Key;
 use crate::reader::{Reader, put_varint};
@@ -216,13 +217,13 @@ impl Answers {
 
     fn insert(&mut self, key: RetryKey, answered: Answered) {
         self.bytes += answered.bytes(&key);
-        self.by_index.insert((answered.index, key.clone()), ());
+        self.by_index.append((answered.index, key.clone()), ());
         self.by_key.insert(key, answered);
     }
 
     /// Forgets the answers to entries below an index.
     pub fn forget(&mut self, below: Index) {
-        while let Some(((index, key), ())) = self.by_index.iter().next()
+        while let Some(((index, key), ())) = self.by_index.first()
             && *index < below.0
         {
             let (index, key) = (*index, key.clone());
@@ -240,7 +241,7 @@ impl Answers {
 
     /// The log index of the oldest answer.
     pub fn oldest(&self) -> Option<Index> {
-        self.by_index.iter().next().map(|((index, _), ())| Index(*index))
+        self.by_index.first().map(|((index, _), ())| Index(*index))
     }
 
     /// The answers for a snapshot. They are encoded like [`StoredAnswers`], but not copied.
@@ -263,6 +264,19 @@ impl Answers {
             answers.insert(key, answered);
         }
         Ok(answers)
+    }
+}
+
+impl Store {
+    /// The number of saved answers, and about how much memory they take.
+    pub fn answers_size(&self) -> (u64, u64) {
+        (self.answers.by_key.len() as u64, self.answers.bytes)
+    }
+
+    /// The same store without its saved answers.
+    #[must_use]
+    pub fn without_answers(self) -> Store {
+        Store { answers: Answers::default(), ..self }
     }
 }
 

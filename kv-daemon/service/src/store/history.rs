@@ -130,7 +130,7 @@ impl History {
 
     fn compact(&mut self, mut first: u64) {
         let mut forgotten = 0;
-        while let Some((&id, change)) = self.changes.iter().next()
+        while let Some((&id, change)) = self.changes.first()
             && id.revision < first
         {
             self.bytes -= change.bytes();

@@ -21,6 +21,7 @@ use super::process::{self, IgnoredBecause, InjectedFaults, ReplicaState, Retaine
 use super::raft_state::{self, RaftState};
 use super::snapshots::{self, Transfer};
 use super::states::States;
+use crate::app::observed::StateDigest;
 use crate::app::{App, OpId};
 use crate::observers::View;
 use crate::observers::trace::{Exit, MachineEvent};
@@ -271,14 +272,14 @@ impl<A: App> ClusterRules<A> {
             }
             (MachineEvent::SnapshotBegun(position), Some(replica)) => {
                 self.note_snapshot(machine, SnapshotWriting::Begun);
-                let digest = A::digest(replica.state().inner());
+                let digest = StateDigest::at::<A>(position.index, replica.state().inner());
                 self.states.check_digest(position.index, digest)
             }
-            (MachineEvent::SnapshotWritten(meta), _) => {
+            (MachineEvent::SnapshotWritten { meta, whole_digest }, _) => {
                 self.note_snapshot(machine, SnapshotWriting::Ended);
                 let disk = self.disks.entry(self.nodes[machine]).or_default();
                 disk.retained.add_snapshot_file(meta.body_bytes);
-                Ok(())
+                self.states.on_snapshot_written(machine, meta.position, *whole_digest)
             }
             (MachineEvent::SnapshotFailed(_), _) => {
                 self.note_snapshot(machine, SnapshotWriting::Ended);

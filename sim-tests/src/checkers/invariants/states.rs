@@ -10,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition};
 
 use crate::app::App;
-use crate::app::observed::DIGEST_EVERY;
+use crate::app::observed::{DIGEST_EVERY, StateDigest};
 use crate::plan::{Machine, PerMachine};
 use crate::rules::{CheckResult, Rule, ensure};
 
@@ -19,8 +19,10 @@ pub struct States<A: App> {
     reference: A::State,
     /// The last index that the reference has applied.
     reference_applied: Index,
-    /// Digests of the whole state, at some indexes.
-    state_digests: BTreeMap<Index, u64>,
+    /// Partial digests of the state, at some indexes.
+    partial_digests: BTreeMap<Index, u64>,
+    /// Digests of the whole state, at fewer indexes.
+    whole_digests: BTreeMap<Index, u64>,
     /// Digests of all commands, by index; 0 where there is no command.
     command_digests: Vec<u64>,
     /// `replies_digests[s][n]` is the digest of all replies of a node that restored the snapshot at
@@ -42,7 +44,8 @@ impl<A: App> Default for States<A> {
         States {
             reference: A::empty_state(),
             reference_applied: Index::ZERO,
-            state_digests: BTreeMap::new(),
+            partial_digests: BTreeMap::new(),
+            whole_digests: BTreeMap::new(),
             command_digests: Vec::new(),
             replies_digests: BTreeMap::new(),
             machines: PerMachine::default(),
@@ -64,7 +67,7 @@ impl<A: App> States<A> {
         at: LogPosition,
         command: &Bytes,
         replies_digest: u64,
-        state_digest: Option<u64>,
+        state_digest: Option<StateDigest>,
     ) -> CheckResult {
         let AppliedRange { restored, applied } = self.machines[machine];
         ensure(applied < at.index, Rule::I5, || format!("{machine} applies {at} after {applied}"))?;
@@ -88,20 +91,42 @@ impl<A: App> States<A> {
     }
 
     /// I5: the state at this index has the same digest on all nodes.
-    pub fn check_digest(&mut self, index: Index, digest: u64) -> CheckResult {
-        let known = *self.state_digests.entry(index).or_insert(digest);
-        ensure(known == digest, Rule::I5, || {
+    pub fn check_digest(&mut self, index: Index, digest: StateDigest) -> CheckResult {
+        ensure(self.agrees(index, digest), Rule::I5, || {
             format!("nodes have different states at index {index}")
         })
     }
 
+    /// I5: a node has written a snapshot, whose bytes have this digest. I14 compares the state of a
+    /// node that restores the snapshot with it.
+    pub fn on_snapshot_written(
+        &mut self,
+        machine: Machine,
+        at: LogPosition,
+        whole_digest: u64,
+    ) -> CheckResult {
+        ensure(check_and_record(&mut self.whole_digests, at.index, whole_digest), Rule::I5, || {
+            format!("snapshot {at} of {machine} differs from the state of other nodes")
+        })
+    }
+
     /// I14: a node has restored a snapshot, and has the state from which the snapshot was taken.
-    pub fn on_restored(&mut self, machine: Machine, at: LogPosition, digest: u64) -> CheckResult {
+    pub fn on_restored(
+        &mut self,
+        machine: Machine,
+        at: LogPosition,
+        digest: StateDigest,
+    ) -> CheckResult {
         self.machines[machine] = AppliedRange { restored: at.index, applied: at.index };
-        let known = self.state_digests.get(&at.index);
-        ensure(known.is_none_or(|known| *known == digest), Rule::I14, || {
+        ensure(self.agrees(at.index, digest), Rule::I14, || {
             format!("{machine} restored snapshot {at}, but not the state from which it was taken")
         })
+    }
+
+    /// Whether `digest` agrees with the earlier digests at this index. Records it for later ones.
+    fn agrees(&mut self, index: Index, digest: StateDigest) -> bool {
+        check_and_record(&mut self.partial_digests, index, digest.partial)
+            && digest.whole.is_none_or(|it| check_and_record(&mut self.whole_digests, index, it))
     }
 
     /// I13: the reference applies each command as soon as the first node has done so.
@@ -114,14 +139,18 @@ impl<A: App> States<A> {
         self.command_digests.push(command_digest(command));
         self.reference.apply(at, command);
         if at.index.0.is_multiple_of(DIGEST_EVERY) {
-            let digest = A::digest(&self.reference);
-            let known = *self.state_digests.entry(at.index).or_insert(digest);
-            return ensure(known == digest, Rule::I13, || {
+            let digest = StateDigest::at::<A>(at.index, &self.reference);
+            return ensure(self.agrees(at.index, digest), Rule::I13, || {
                 format!("the reference has a different state at {at} than a node had")
             });
         }
         Ok(())
     }
+}
+
+/// Whether `digest` equals the first digest that was recorded at this index.
+fn check_and_record(digests: &mut BTreeMap<Index, u64>, index: Index, digest: u64) -> bool {
+    *digests.entry(index).or_insert(digest) == digest
 }
 
 fn command_digest(command: &Bytes) -> u64 {
@@ -143,6 +172,10 @@ mod tests {
         LogPosition::new(Index(index), Term(1))
     }
 
+    fn partial(partial: u64) -> StateDigest {
+        StateDigest { partial, whole: None }
+    }
+
     /// A malformed command with a valid kind byte. Applying it changes nothing.
     fn command(text: &'static str) -> Bytes {
         Bytes::from([b"\x0a", text.as_bytes()].concat())
@@ -156,8 +189,18 @@ mod tests {
         assert_eq!(broken_rule(states.on_applied(ONE, at(2), &command("a"), 7, None)), Rule::I5);
         assert!(states.on_applied(ONE, at(3), &command("b"), 8, None).is_ok());
         assert_eq!(broken_rule(states.on_applied(TWO, at(3), &command("b"), 9, None)), Rule::I5);
-        assert!(states.check_digest(Index(5), 1).is_ok());
-        assert_eq!(broken_rule(states.check_digest(Index(5), 2)), Rule::I5);
+        assert!(states.check_digest(Index(5), partial(1)).is_ok());
+        assert_eq!(broken_rule(states.check_digest(Index(5), partial(2))), Rule::I5);
+    }
+
+    #[test]
+    fn i5_states_that_differ_only_in_the_whole_digest_are_different() {
+        let mut states = States::<Kv>::default();
+        let whole = |whole| StateDigest { partial: 1, whole: Some(whole) };
+        for digest in [partial(1), whole(2), partial(1), whole(2)] {
+            assert!(states.check_digest(Index(5), digest).is_ok());
+        }
+        assert_eq!(broken_rule(states.check_digest(Index(5), whole(3))), Rule::I5);
     }
 
     #[test]
@@ -170,9 +213,9 @@ mod tests {
         assert_eq!(broken_rule(states.on_applied(TWO, at(1), &command("c"), 7, None)), Rule::I13);
         // No other node has reached index 16, so the wrong digest is detected by comparing it with
         // that of the reference.
-        let state = Kv::digest(&states.reference);
+        let state = Kv::partial_digest(&states.reference);
         assert_eq!(
-            broken_rule(states.on_applied(ONE, at(16), &command("d"), 8, Some(state ^ 1))),
+            broken_rule(states.on_applied(ONE, at(16), &command("d"), 8, Some(partial(state ^ 1)))),
             Rule::I5
         );
     }
@@ -180,11 +223,20 @@ mod tests {
     #[test]
     fn i14_a_restored_state_equals_the_one_in_the_snapshot() {
         let mut states = States::<Kv>::default();
-        assert!(states.check_digest(Index(9), 5).is_ok());
-        assert!(states.on_restored(TWO, at(9), 5).is_ok());
+        assert!(states.check_digest(Index(9), partial(5)).is_ok());
+        assert!(states.on_restored(TWO, at(9), partial(5)).is_ok());
         assert!(states.on_applied(TWO, at(10), &command("a"), 1, None).is_ok());
         // Entries that the snapshot covers may not be applied again.
         assert_eq!(broken_rule(states.on_applied(TWO, at(8), &command("a"), 1, None)), Rule::I5);
-        assert_eq!(broken_rule(states.on_restored(TWO, at(9), 6)), Rule::I14);
+        assert_eq!(broken_rule(states.on_restored(TWO, at(9), partial(6))), Rule::I14);
+    }
+
+    #[test]
+    fn i14_covers_what_the_partial_digest_leaves_out() {
+        let mut states = States::<Kv>::default();
+        assert!(states.check_digest(Index(9), partial(5)).is_ok());
+        assert!(states.on_snapshot_written(ONE, at(9), 7).is_ok());
+        let restored = StateDigest { partial: 5, whole: Some(8) };
+        assert_eq!(broken_rule(states.on_restored(TWO, at(9), restored)), Rule::I14);
     }
 }

@@ -238,9 +238,7 @@ impl<A: App> World<A> {
             let position = request.position;
             self.emit_on(machine, MachineEvent::SnapshotBegun(position));
             if let Some(running) = self.hosts[machine].running_mut() {
-                let (membership, source) = (request.membership, request.source);
-                let job =
-                    SnapshotJob { position, membership, source, writer: None, is_complete: false };
+                let job = SnapshotJob::new(position, request.membership, request.source);
                 running.snapshot_job = Some(job);
             }
             self.schedule_snapshot_step(machine, false);

@@ -3,6 +3,7 @@
 //! storage code runs at the end of that duration. Calls of `marks.hit` only record that a rare
 //! situation occurred, to measure coverage.
 
+use std::hash::Hasher;
 use std::time::Duration;
 
 use raft_core::replica::Input;
@@ -177,7 +178,8 @@ impl<A: App> World<A> {
             Ok(Some(meta)) => {
                 running.inbox.completions.push(Input::SnapshotWritten(meta.clone()));
                 self.marks.hit(Mark::SnapshotTaken);
-                self.emit_on(machine, MachineEvent::SnapshotWritten(&meta));
+                let whole_digest = job.hasher.finish();
+                self.emit_on(machine, MachineEvent::SnapshotWritten { meta: &meta, whole_digest });
                 self.request_pass(machine);
             }
             Err(error) => {

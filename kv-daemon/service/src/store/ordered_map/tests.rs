@@ -71,6 +71,7 @@ proptest! {
             }
             check(&tree);
             prop_assert_eq!(tree.len(), model.len());
+            prop_assert_eq!(tree.first(), model.first_key_value());
         }
         views.push((tree, model));
         for (view, model) in views {
