@@ -49,6 +49,8 @@ pub mod style {}
 pub mod decisions {
     #[doc = include_str!("decisions/adaptive-batching.md")]
     pub mod adaptive_batching {}
+    #[doc = include_str!("decisions/allocator.md")]
+    pub mod allocator {}
     #[doc = include_str!("decisions/background-work-is-throttled.md")]
     pub mod background_work_is_throttled {}
     #[doc = include_str!("decisions/client-reports-exact-write-outcomes.md")]

@@ -16,6 +16,11 @@ use crate::observe::log_lines;
 use crate::run::{Exit, check_files, run};
 use crate::{config_file, inspect, recover};
 
+/// The history keeps each command for a long time, while the other allocations of a request are
+/// freed at once. glibc's allocator is slow with this mix; see `docs/decisions/allocator.md`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How long a server that is about to exit waits for its last log lines to be written.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
