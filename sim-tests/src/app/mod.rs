@@ -78,7 +78,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     /// A digest of a reply; equal replies have equal digests.
     fn digest_reply(reply: &<Self::State as StateMachine>::Reply) -> u64;
     /// A digest that is compared more often than [`whole_digest`], and so should be cheaper. It may
-    /// leave out large parts of the state that never change once they are written.
+    /// leave out large parts of the state that rarely change, such as a history.
     fn partial_digest(state: &Self::State) -> u64 {
         whole_digest(state)
     }

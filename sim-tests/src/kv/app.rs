@@ -143,8 +143,9 @@ impl App for Kv {
     /// state.
     fn partial_digest(state: &SharedStore) -> u64 {
         let store = state.view();
-        let (changes, answers) = (store.history_size(), store.answers_size());
-        let numbers = [store.oldest_revision(), changes.0, changes.1, answers.0, answers.1];
+        let (changes, change_bytes) = store.history_size();
+        let (answers, answer_bytes) = store.answers_size();
+        let numbers = [store.oldest_revision(), changes, change_bytes, answers, answer_bytes];
         numbers.into_iter().fold(store.without_history().without_answers().digest(), mix)
     }
 

@@ -168,6 +168,7 @@ impl Queue {
     }
 
     pub(super) fn pop(&mut self) -> Option<(Time, Event)> {
+        // `a < b` means that `b` comes first; see `Scheduled`.
         let heap = if self.heap.peek() < self.timeouts.peek() {
             &mut self.timeouts
         } else {

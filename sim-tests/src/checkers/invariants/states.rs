@@ -92,13 +92,13 @@ impl<A: App> States<A> {
 
     /// I5: the state at this index has the same digest on all nodes.
     pub fn check_digest(&mut self, index: Index, digest: StateDigest) -> CheckResult {
-        ensure(self.agrees(index, digest), Rule::I5, || {
+        ensure(self.check_and_record_both(index, digest), Rule::I5, || {
             format!("nodes have different states at index {index}")
         })
     }
 
-    /// I5: a node has written a snapshot, whose bytes have this digest. I14 compares the state of a
-    /// node that restores the snapshot with it.
+    /// I5: the bytes of a new snapshot agree with the states of other nodes at its index. Their
+    /// digest is recorded for `on_restored`.
     pub fn on_snapshot_written(
         &mut self,
         machine: Machine,
@@ -118,13 +118,13 @@ impl<A: App> States<A> {
         digest: StateDigest,
     ) -> CheckResult {
         self.machines[machine] = AppliedRange { restored: at.index, applied: at.index };
-        ensure(self.agrees(at.index, digest), Rule::I14, || {
+        ensure(self.check_and_record_both(at.index, digest), Rule::I14, || {
             format!("{machine} restored snapshot {at}, but not the state from which it was taken")
         })
     }
 
     /// Whether `digest` agrees with the earlier digests at this index. Records it for later ones.
-    fn agrees(&mut self, index: Index, digest: StateDigest) -> bool {
+    fn check_and_record_both(&mut self, index: Index, digest: StateDigest) -> bool {
         check_and_record(&mut self.partial_digests, index, digest.partial)
             && digest.whole.is_none_or(|it| check_and_record(&mut self.whole_digests, index, it))
     }
@@ -140,7 +140,7 @@ impl<A: App> States<A> {
         self.reference.apply(at, command);
         if at.index.0.is_multiple_of(DIGEST_EVERY) {
             let digest = StateDigest::at::<A>(at.index, &self.reference);
-            return ensure(self.agrees(at.index, digest), Rule::I13, || {
+            return ensure(self.check_and_record_both(at.index, digest), Rule::I13, || {
                 format!("the reference has a different state at {at} than a node had")
             });
         }
