@@ -117,9 +117,9 @@ fn wrong_name(bootstrap: &Bootstrap) -> Option<String> {
 }
 
 fn duplicate_name(bootstrap: &Bootstrap) -> Option<String> {
-    let mut by_name: BTreeMap<String, Identity> = BTreeMap::new();
+    let mut by_name: BTreeMap<&str, &Identity> = BTreeMap::new();
     for identity in bootstrap.known().into_values() {
-        if let Some(other) = by_name.insert(identity.name.clone(), identity.clone()) {
+        if let Some(other) = by_name.insert(&identity.name, identity) {
             return Some(format!(
                 "two nodes are called {}, at {} and at {}: start one of them with a different {}",
                 identity.name, other.address, identity.address, bootstrap.wording.name
@@ -159,7 +159,7 @@ fn missing_answers(bootstrap: &Bootstrap) -> Option<String> {
 /// sets, and the flags that would make them equal.
 fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
     let setting = bootstrap.wording.peers;
-    let ours: BTreeSet<Identity> = bootstrap.known().into_values().collect();
+    let ours: BTreeSet<Identity> = bootstrap.known().into_values().cloned().collect();
     let hellos = bootstrap.others().map(|(_, hello)| hello);
     let differing: Vec<&Hello> = hellos.filter(|hello| set_of(hello) != ours).collect();
     let first = differing.first()?;

@@ -260,10 +260,10 @@ impl Bootstrap {
     /// The address of a member that should be asked to add this node to its cluster; `None` if this
     /// node has not found one, or must not ask. Ask again as long as there is no decision.
     pub fn member_to_ask(&self) -> Option<&str> {
+        let our_address = canonical(&self.me.address);
         let knows_us = |hello: &Hello| {
-            let is_same = |it: &Identity| {
-                it.name == self.me.name || canonical(&it.address) == canonical(&self.me.address)
-            };
+            let is_same =
+                |it: &Identity| it.name == self.me.name || canonical(&it.address) == our_address;
             self.joins || hello.known_nodes.iter().any(is_same)
         };
         let hellos = self.peers.iter().filter_map(|peer| peer.answer.as_ref());
@@ -279,13 +279,11 @@ impl Bootstrap {
         };
         // The members that answered may have stopped or been removed since, so the members that
         // they list are asked too.
-        let members: BTreeSet<&str> = of_members
+        let mut members: BTreeSet<&str> = of_members
             .flat_map(|hello| hello.known_nodes.iter().chain([&hello.identity]))
             .map(|member| member.address.as_str())
-            .filter(|address| {
-                canonical(address) != canonical(&self.me.address) && !is_fresh(address)
-            })
             .collect();
+        members.retain(|address| canonical(address) != our_address && !is_fresh(address));
         let may_ask =
             !members.is_empty() && !self.is_decided() && explain::obstacle(self).is_none();
         may_ask.then(|| members.iter().copied().nth(self.refusals % members.len())).flatten()
@@ -326,7 +324,7 @@ impl Bootstrap {
         Hello {
             identity: self.me.clone(),
             state: NodeState::Fresh { digest: self.digest() },
-            known_nodes: self.known().into_values().collect(),
+            known_nodes: self.known().into_values().cloned().collect(),
             peers: self.peers.iter().map(|peer| peer.spec.address.clone()).collect(),
             protocol: PROTOCOL,
             version: self.version.clone(),
@@ -338,7 +336,7 @@ impl Bootstrap {
         if self.is_decided() {
             return;
         }
-        let proposed = self.possible_formation().filter(|_| self.listens_until <= now);
+        let proposed = if self.listens_until <= now { self.possible_formation() } else { None };
         if proposed != self.proposed {
             // Earlier answers confirmed another set.
             self.proposed = proposed;
@@ -364,7 +362,7 @@ impl Bootstrap {
         let known = self.known();
         let is_enough = 2 <= known.len() || (self.may_form_alone && self.peers.is_empty());
         let possible = all_answered && is_enough && explain::obstacle(self).is_none();
-        possible.then(|| formation_of(&known.into_values().collect::<Vec<_>>()))
+        possible.then(|| formation_of(&Vec::from_iter(known.into_values().cloned())))
     }
 
     /// The decision, if a peer belongs to a cluster that has this node as a member.
@@ -398,13 +396,9 @@ impl Bootstrap {
 
     /// This node, and every other node that has answered. A node that answers at several addresses
     /// is counted once.
-    pub(super) fn known(&self) -> BTreeMap<NodeId, Identity> {
-        let mut known: BTreeMap<NodeId, Identity> = BTreeMap::new();
-        for (_, hello) in self.others() {
-            known.insert(hello.identity.node_id, hello.identity.clone());
-        }
-        known.insert(self.me.node_id, self.me.clone());
-        known
+    pub(super) fn known(&self) -> BTreeMap<NodeId, &Identity> {
+        let identities = self.others().map(|(_, hello)| &hello.identity).chain([&self.me]);
+        identities.map(|identity| (identity.node_id, identity)).collect()
     }
 
     /// The newest answer from each address, with its round. An address in `--peers` at which this
@@ -420,7 +414,8 @@ impl Bootstrap {
         &self.me
     }
 
-    pub(super) fn digest(&self) -> Option<ClusterId> {
+    /// The id of the cluster that this node would form now, if there is one.
+    pub fn digest(&self) -> Option<ClusterId> {
         self.proposed.as_ref().map(|formation| formation.cluster)
     }
 
