@@ -108,7 +108,11 @@ impl LogWriter {
         closing: bool,
     ) -> Result<WriteResult, StorageError> {
         let mut result = WriteResult::default();
-        self.waiting.append(&mut writes);
+        if self.waiting.is_empty() {
+            self.waiting = writes;
+        } else {
+            self.waiting.append(&mut writes);
+        }
         if !self.waiting.is_empty() {
             if closing || may_retry(self.retry_write_at, now) {
                 self.write(now, &mut result)?;

@@ -93,17 +93,18 @@ impl Membership {
     /// peer or a disk.
     pub fn is_valid(&self) -> bool {
         let Lists { members, voters, outgoing, learners } = &*self.lists;
-        let all_voters: BTreeSet<NodeId> = voters.union(outgoing).copied().collect();
-        let listed: BTreeSet<NodeId> = all_voters.iter().chain(learners.keys()).copied().collect();
         let mut replaced = BTreeSet::new();
         let is_possible = |(id, goal): (&NodeId, &LearnerGoal)| {
             let fits = match goal {
                 LearnerGoal::Reader | LearnerGoal::Voter => true,
-                LearnerGoal::Replacement(old) => all_voters.contains(old) && replaced.insert(*old),
+                LearnerGoal::Replacement(old) => self.is_voter(*old) && replaced.insert(*old),
             };
-            fits && !all_voters.contains(id)
+            fits && !self.is_voter(*id)
         };
-        !voters.is_empty() && listed.iter().eq(members.keys()) && learners.iter().all(is_possible)
+        !voters.is_empty()
+            && members.keys().all(|id| self.is_voter(*id) || learners.contains_key(id))
+            && voters.iter().chain(outgoing).chain(learners.keys()).all(|id| self.contains(*id))
+            && learners.iter().all(is_possible)
     }
 
     // The following methods return modified copies. Whether a change is allowed now is decided in
@@ -169,6 +170,11 @@ impl Membership {
         let membership = Membership { lists: Arc::new(lists) };
         assert!(membership.is_valid(), "{self} was changed to an invalid {membership}");
         membership
+    }
+
+    /// Whether both share their contents. This is faster than comparing them.
+    pub(crate) fn is_clone_of(&self, other: &Membership) -> bool {
+        Arc::ptr_eq(&self.lists, &other.lists)
     }
 
     /// Every member in id order.

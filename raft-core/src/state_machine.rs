@@ -113,6 +113,7 @@ pub struct Malformed(pub String);
 
 impl Malformed {
     /// Creates the error with `text` as its explanation.
+    #[cold]
     pub fn new(text: impl Into<String>) -> Malformed {
         Malformed(text.into())
     }

@@ -17,19 +17,27 @@ pub struct CoreState {
     committed: Index,
     applied: Index,
     snapshot: Index,
+    /// On a leader: the match index of each follower.
     progress: Vec<(NodeId, Index)>,
 }
 
 impl CoreState {
     /// The current state of a core.
     pub fn of(raft: &Raft) -> CoreState {
+        CoreState::with_buffer(raft, Vec::new())
+    }
+
+    /// Replaces this state by the current state of a core.
+    pub fn update(&mut self, raft: &Raft) {
+        *self = CoreState::with_buffer(raft, std::mem::take(&mut self.progress));
+    }
+
+    fn with_buffer(raft: &Raft, mut progress: Vec<(NodeId, Index)>) -> CoreState {
         let log = raft.log();
-        let progress = match &raft.role {
-            Role::Leader(leader) => {
-                leader.progress.iter().map(|(id, progress)| (*id, progress.matched)).collect()
-            }
-            _ => Vec::new(),
-        };
+        progress.clear();
+        if let Role::Leader(leader) = &raft.role {
+            progress.extend(leader.progress.iter().map(|(id, it)| (*id, it.matched)));
+        }
         CoreState {
             term: raft.term(),
             vote: raft.vote(),
@@ -77,22 +85,22 @@ pub fn check(raft: &Raft) {
 
 /// Panics if the step since `before` broke an invariant.
 pub fn check_change(before: &CoreState, raft: &Raft) {
-    let after = CoreState::of(raft);
-    assert!(before.term <= after.term, "the term decreased");
-    if before.term == after.term {
-        assert!(before.vote.is_none() || before.vote == after.vote, "voted twice in a term");
-        if before.role == RoleName::Leader && after.role == RoleName::Leader {
-            assert!(before.last <= after.last, "a leader dropped entries of its log");
+    let log = raft.log();
+    assert!(before.term <= raft.term(), "the term decreased");
+    if before.term == raft.term() {
+        assert!(before.vote.is_none() || before.vote == raft.vote(), "voted twice in a term");
+        if let (RoleName::Leader, Role::Leader(leader)) = (before.role, &raft.role) {
+            assert!(before.last <= log.last(), "a leader dropped entries of its log");
             for (id, matched) in &before.progress {
-                let now = after.progress.iter().find(|(other, _)| other == id);
+                let now = leader.progress.get(id);
                 assert!(
-                    now.is_none_or(|(_, now)| matched <= now),
+                    now.is_none_or(|now| *matched <= now.matched),
                     "the match index of {id} decreased"
                 );
             }
         }
     }
-    assert!(before.committed <= after.committed, "the commit index decreased");
-    assert!(before.applied <= after.applied, "the applied index decreased");
-    assert!(before.snapshot <= after.snapshot, "the snapshot index decreased");
+    assert!(before.committed <= log.committed(), "the commit index decreased");
+    assert!(before.applied <= log.applied(), "the applied index decreased");
+    assert!(before.snapshot <= log.snapshot().position.index, "the snapshot index decreased");
 }

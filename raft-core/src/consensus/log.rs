@@ -28,6 +28,8 @@ pub struct Log {
     /// The position before the first entry held.
     start: LogPosition,
     slots: VecDeque<LogSlot>,
+    /// The last entry, or `start` if there is none.
+    last: LogPosition,
     /// The newest snapshot. Both its file and its mark (the record in the write-ahead log that
     /// names the snapshot) are durable.
     snapshot: SnapshotMeta,
@@ -62,6 +64,7 @@ impl Log {
         let mut log = Log {
             start,
             slots: VecDeque::with_capacity(entries.len()),
+            last: start,
             snapshot,
             memberships: BTreeMap::new(),
             written: start.index,
@@ -92,7 +95,7 @@ impl Log {
 
     /// The last entry.
     pub fn last(&self) -> LogPosition {
-        self.slots.back().map_or(self.start, |slot| slot.entry.position)
+        self.last
     }
 
     /// Entries up to here were handed to the disk.
@@ -127,6 +130,9 @@ impl Log {
         if index == self.start.index {
             return Some(self.start.term);
         }
+        if index == self.last.index {
+            return Some(self.last.term);
+        }
         self.slot(index).map(|slot| slot.entry.position.term)
     }
 
@@ -138,8 +144,14 @@ impl Log {
     /// The entries from `first` to `last`, up to `bytes_max` in total but at least one. The log
     /// must contain both ends.
     pub fn entries(&self, first: Index, last: Index, bytes_max: u64) -> Vec<Entry> {
-        let mut bytes = 0;
         let mut entries = Vec::new();
+        self.copy_entries(first, last, bytes_max, &mut entries);
+        entries
+    }
+
+    /// Like [`Log::entries`], but puts them into an empty list.
+    fn copy_entries(&self, first: Index, last: Index, bytes_max: u64, entries: &mut Vec<Entry>) {
+        let mut bytes = 0;
         for slot in self.slots.range(self.offset(first)..self.offset(last.next())) {
             bytes += slot.entry.size();
             // An entry that is too large ends the message. It is not skipped, but sent alone in the
@@ -149,7 +161,6 @@ impl Log {
             }
             entries.push(slot.entry.clone());
         }
-        entries
     }
 
     /// The last `count` entries, or all if the log holds fewer.
@@ -188,16 +199,21 @@ impl Log {
     /// The membership in force: that of the newest entry that contains one, committed or not
     /// (thesis 4.1).
     pub fn membership(&self) -> &Membership {
-        self.memberships.values().next_back().unwrap_or(&self.snapshot.membership)
+        self.memberships.last_key_value().map_or(&self.snapshot.membership, |(_, newest)| newest)
     }
 
     /// The position of the entry that contains the membership in force, or that of the snapshot if
     /// no newer entry contains one.
     pub fn membership_position(&self) -> LogPosition {
-        let newest = self.memberships.keys().next_back().copied();
+        let newest = self.memberships.last_key_value().map(|(index, _)| *index);
         newest.map_or(self.snapshot.position, |index| {
             LogPosition::new(index, self.term_at(index).expect("the log contains this entry"))
         })
+    }
+
+    /// Whether an entry above the snapshot contains a membership.
+    pub(crate) fn has_membership_entry(&self) -> bool {
+        !self.memberships.is_empty()
     }
 
     /// Whether the membership in force is known to be committed.
@@ -244,6 +260,7 @@ impl Log {
             self.memberships.insert(entry.index(), membership.clone());
         }
         let before = self.slots.back().map_or(0, |slot| slot.size_sum);
+        self.last = entry.position;
         self.slots.push_back(LogSlot { size_sum: before + entry.size(), entry });
     }
 
@@ -252,6 +269,7 @@ impl Log {
     pub(crate) fn truncate(&mut self, first: Index) -> bool {
         assert!(self.committed < first, "a committed entry is never truncated");
         self.slots.truncate(self.offset(first));
+        self.last = self.slots.back().map_or(self.start, |slot| slot.entry.position);
         self.memberships.split_off(&first);
         self.durable = self.durable.min(first.prev());
         let on_disk = first <= self.written;
@@ -279,14 +297,13 @@ impl Log {
         is_new
     }
 
-    /// Returns the next committed entries and marks them as applied, so each is returned only once.
-    pub(crate) fn take_committed(&mut self, bytes_max: u64) -> Vec<Entry> {
-        if self.applied == self.committed {
-            return Vec::new();
+    /// Puts the next committed entries into an empty list, and marks them as applied. So each is
+    /// handed out only once.
+    pub(crate) fn take_committed(&mut self, bytes_max: u64, entries: &mut Vec<Entry>) {
+        if self.applied < self.committed {
+            self.copy_entries(self.applied.next(), self.committed, bytes_max, entries);
+            self.applied = entries.last().map_or(self.applied, Entry::index);
         }
-        let entries = self.entries(self.applied.next(), self.committed, bytes_max);
-        self.applied = entries.last().map_or(self.applied, Entry::index);
-        entries
     }
 
     /// Discards the entries that `snapshot` covers, except for the last `retained_bytes`. The
@@ -324,6 +341,9 @@ impl Log {
     /// Frees at most `count` discarded entries. Freeing a million of them at once would delay the
     /// next heartbeat.
     pub(crate) fn free_discarded(&mut self, count: usize) {
+        if self.discarded.is_empty() {
+            return;
+        }
         self.discarded.truncate(self.discarded.len().saturating_sub(count));
         if self.discarded.is_empty() {
             self.discarded = VecDeque::new();
@@ -346,7 +366,7 @@ impl Log {
         assert!(self.committed < position.index, "an older snapshot must not replace newer state");
         self.replace_slots(VecDeque::new());
         self.memberships.clear();
-        self.start = position;
+        (self.start, self.last) = (position, position);
         self.snapshot = snapshot;
         self.written = position.index;
         self.durable = position.index;
@@ -365,6 +385,8 @@ impl Log {
         assert!(self.durable <= self.written, "durable {} was never written", self.durable);
         assert!(self.written <= last, "written {} is beyond {last}", self.written);
         assert!(self.slots.len() as u64 == last.0 - self.start.index.0, "the log has a gap");
+        let newest = self.slots.back().map_or(self.start, |slot| slot.entry.position);
+        assert!(newest == self.last, "the log ends with {newest}, not with {}", self.last);
     }
 
     fn slot(&self, index: Index) -> Option<&LogSlot> {

@@ -263,7 +263,8 @@ impl Common {
     /// the entry that adds it.
     pub(crate) fn is_removed(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
-        let by_log = !log.membership().contains(me)
+        let by_log = log.has_membership_entry()
+            && !log.membership().contains(me)
             && log.previous_membership().contains(me)
             && log.is_membership_committed();
         by_log || self.removed_at.is_some_and(|at| log.membership_position() <= at)

@@ -127,15 +127,10 @@ impl Outbox {
             durable_to = durable_to.max(first.durable_to);
             self.outstanding.pop_front();
         }
-        let mut kept = VecDeque::new();
-        for (after, message) in mem::take(&mut self.withheld) {
-            if after <= self.persisted {
-                self.effects.send.push(message);
-            } else {
-                kept.push_back((after, message));
-            }
+        let is_synced = |(after, _): &(WriteId, Message)| *after <= self.persisted;
+        while let Some(at) = self.withheld.iter().position(is_synced) {
+            self.effects.send.extend(self.withheld.remove(at).map(|(_, message)| message));
         }
-        self.withheld = kept;
         durable_to
     }
 

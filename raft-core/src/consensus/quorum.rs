@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use crate::membership::Membership;
 use crate::types::NodeId;
 
+/// [`reached`] needs no allocation for up to this many voters.
+const FEW_VOTERS_MAX: usize = 9;
+
 /// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
@@ -23,7 +26,16 @@ pub enum VoteResult {
 /// round, and contact times yield the last contact with a quorum. `None` when there are no voters.
 pub fn reached<T: Ord + Copy>(membership: &Membership, value: impl Fn(NodeId) -> T) -> Option<T> {
     let reached_by_majority = |voters: &BTreeSet<NodeId>| -> Option<T> {
-        let mut values: Vec<T> = voters.iter().map(|id| value(*id)).collect();
+        let mut of_voters = voters.iter().map(|id| value(*id));
+        let (mut few, mut many);
+        let values: &mut [T] = if voters.len() <= FEW_VOTERS_MAX {
+            few = [of_voters.next()?; FEW_VOTERS_MAX];
+            few[1..].iter_mut().zip(of_voters).for_each(|(slot, value)| *slot = value);
+            &mut few[..voters.len()]
+        } else {
+            many = Vec::from_iter(of_voters);
+            &mut many
+        };
         values.sort_unstable();
         // Of n sorted values, the last n/2 + 1 are the smallest majority. The lowest of them is at
         // index (n - 1) / 2.
@@ -144,6 +156,15 @@ mod tests {
                     "{membership}, answers {answers}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn any_number_of_voters_reaches_the_median() {
+        for count in 1..=2 * FEW_VOTERS_MAX as u64 {
+            let member = Member { name: String::new(), address: String::new() };
+            let voters = Membership::of_voters((1..=count).map(|id| (NodeId(id), member.clone())));
+            assert_eq!(reached(&voters, |id| count + 1 - id.0), Some(count.div_ceil(2)));
         }
     }
 

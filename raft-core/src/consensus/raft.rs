@@ -145,6 +145,12 @@ impl Raft {
     /// Takes the effects of the steps since the last call. All of them may be carried out
     /// immediately; see [`Effects`].
     pub fn take_effects(&mut self) -> Effects {
+        mem::take(self.complete_effects())
+    }
+
+    /// Completes the effects, but leaves them in the core. The caller must empty all their fields
+    /// before the next step. In this way the lists keep their memory.
+    pub(crate) fn complete_effects(&mut self) -> &mut Effects {
         // Done here and not in each step, so that everything since the last call is sent together.
         match &mut self.role {
             Role::Leader(leader) => {
@@ -157,10 +163,15 @@ impl Raft {
         let Common { log, out, config, snapshots, .. } = &mut self.common;
         out.effects.write = out.take_write(log, snapshots.installing());
         if !snapshots.restoring() {
-            out.effects.apply = log.take_committed(config.apply_bytes_max);
+            log.take_committed(config.apply_bytes_max, &mut out.effects.apply);
         }
         log.free_discarded(FREED_ENTRIES_MAX);
-        mem::take(&mut out.effects)
+        &mut out.effects
+    }
+
+    /// The effects that [`Raft::complete_effects`] has left in the core.
+    pub(crate) fn effects(&mut self) -> &mut Effects {
+        &mut self.common.out.effects
     }
 
     /// When [`Event::Wake`] is next useful.
@@ -589,6 +600,7 @@ impl Common {
     }
 
     /// Counts and logs a message that is ignored.
+    #[cold]
     pub(crate) fn drop_message(&mut self, message: &Message, why: &str) {
         self.dropped += 1;
         self.note(|_| {
@@ -613,9 +625,14 @@ impl Common {
         text: impl FnOnce(&Common) -> String,
     ) {
         if important || self.tracing {
-            let text = format!("{}@{} {}", self.config.id, self.hard_state.term, text(self));
-            self.out.effects.notes.push(Note { important, text });
+            self.add_note(important, text);
         }
+    }
+
+    #[cold]
+    fn add_note(&mut self, important: bool, text: impl FnOnce(&Common) -> String) {
+        let text = format!("{}@{} {}", self.config.id, self.hard_state.term, text(self));
+        self.out.effects.notes.push(Note { important, text });
     }
 
     /// The membership in force.

@@ -105,6 +105,9 @@ impl Leader {
 
     /// Answers the reads of every round that a quorum has confirmed.
     pub(crate) fn confirm_reads(&mut self, common: &mut Common) {
+        if self.reads.rounds.is_empty() {
+            return;
+        }
         let me = common.config.id;
         let confirmed = quorum::reached(common.membership(), |id| {
             if id == me {

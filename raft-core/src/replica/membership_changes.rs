@@ -90,8 +90,10 @@ impl MembershipChanges {
     }
 
     /// The answers since the last call.
-    pub(super) fn take_answers(&mut self) -> Vec<(AdminRequestId, Answer)> {
-        std::mem::take(&mut self.answers)
+    pub(super) fn move_answers(&mut self, to: &mut Vec<(AdminRequestId, Answer)>) {
+        if !self.answers.is_empty() {
+            to.append(&mut self.answers);
+        }
     }
 
     /// Answers and removes each waiting request for which `answer` returns `Some`.

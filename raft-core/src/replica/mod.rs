@@ -19,6 +19,7 @@ mod membership_changes;
 mod work;
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,7 +30,7 @@ pub use work::{Input, MembershipFailure, PieceRequest, SnapshotFailure, Snapshot
 use crate::config::Config;
 use crate::consensus::Raft;
 use crate::consensus::event::{
-    Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
+    Effects, Event, MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure,
 };
 use crate::proposals::{Outcome, UnknownCause, WaitingProposals, WaitingReads};
 use crate::state_machine::{Restore, StateMachine};
@@ -72,7 +73,7 @@ pub struct Replica<S: StateMachine> {
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     ended: Option<UnknownCause>,
     /// The work collected since the last `take_work`.
-    work: Work<S::Reply>,
+    work: Box<Work<S::Reply>>,
 }
 
 /// The state machine is being replaced by a snapshot.
@@ -119,7 +120,7 @@ impl<S: StateMachine> Replica<S> {
             membership_changes: MembershipChanges::default(),
             disk_has_room: true,
             ended: None,
-            work: Work::default(),
+            work: Box::default(),
         }
     }
 
@@ -169,35 +170,63 @@ impl<S: StateMachine> Replica<S> {
     /// Takes the work of the steps since the last call. All of it may be carried out immediately;
     /// see [`Work`].
     pub fn take_work(&mut self) -> Work<S::Reply> {
+        self.collect_work();
+        mem::take(&mut self.work)
+    }
+
+    /// Like [`take_work`](Replica::take_work), but faster: the replica discards the contents of
+    /// `used`, and collects its next work in that memory.
+    pub fn exchange_work(&mut self, mut used: Box<Work<S::Reply>>) -> Box<Work<S::Reply>> {
+        self.collect_work();
+        used.clear();
+        mem::replace(&mut self.work, used)
+    }
+
+    /// Handles all effects of the core, or moves them to `self.work`.
+    fn collect_work(&mut self) {
         if self.ended.is_some() {
-            return std::mem::take(&mut self.work);
+            return;
         }
-        let effects = self.raft.take_effects();
-        self.work.send = effects.send;
-        self.work.chunks = effects.chunks;
-        self.work.notes = effects.notes;
-        self.work.write = effects.write;
-        for (id, result) in effects.proposals {
-            self.handle_proposal_result(id, result);
+        let Effects {
+            write,
+            send,
+            restore,
+            apply,
+            chunks,
+            proposals,
+            reads,
+            transfers,
+            membership_changes,
+            notes,
+        } = self.raft.complete_effects();
+        let work = &mut self.work;
+        if write.is_some() {
+            work.write = write.take();
         }
-        for (id, result) in effects.reads {
-            self.handle_read_result(id, result);
-        }
-        for result in effects.transfers {
-            if let Some(id) = self.transfer.take() {
-                self.work.transfers.push((id, result));
+        // Only the core adds to these three lists, so ours are empty.
+        mem::swap(&mut work.send, send);
+        mem::swap(&mut work.chunks, chunks);
+        mem::swap(&mut work.notes, notes);
+        for (id, result) in proposals.drain(..) {
+            let deadline = self.not_appended.remove(&id).expect("the core answers a proposal once");
+            match result {
+                Ok(at) => self.proposals.insert(id, at, deadline),
+                Err(refusal) => work.answers.push((id, Outcome::Refused(refusal))),
             }
         }
-        for (id, result) in effects.membership_changes {
-            // Use the core's applied index, not `self.applied`: the membership entry may be covered
-            // by a snapshot that is still being restored.
-            self.membership_changes.record_core_answer(id, result, self.raft.log().applied());
+        for (id, result) in reads.drain(..) {
+            match result {
+                Ok(index) => self.reads.confirm(id, index),
+                Err(refusal) if self.reads.refuse(id) => work.reads.push((id, Err(refusal))),
+                // The read was already answered when its deadline passed.
+                Err(_) => {}
+            }
         }
-        for entry in effects.apply {
-            self.apply(&entry);
+        for result in transfers.drain(..) {
+            work.transfers.extend(self.transfer.take().map(|id| (id, result)));
         }
-        if let Some(meta) = effects.restore {
-            self.begin_restore(meta);
+        if !apply.is_empty() || !membership_changes.is_empty() || restore.is_some() {
+            self.apply_and_restore();
         }
         if self.ended.is_none() {
             self.answer_reads();
@@ -205,8 +234,25 @@ impl<S: StateMachine> Replica<S> {
             self.request_snapshot();
             self.answer_snapshot();
         }
-        self.work.membership_changes.extend(self.membership_changes.take_answers());
-        std::mem::take(&mut self.work)
+        self.membership_changes.move_answers(&mut self.work.membership_changes);
+    }
+
+    /// Applies the committed entries, or begins to restore a snapshot. Also passes on the answers to
+    /// membership changes, which wait for their entries to be applied.
+    fn apply_and_restore(&mut self) {
+        // Use the core's applied index, not `self.applied`: a membership entry may be covered by a
+        // snapshot that is still being restored.
+        let applied = self.raft.log().applied();
+        let effects = self.raft.effects();
+        for (id, result) in effects.membership_changes.drain(..) {
+            self.membership_changes.record_core_answer(id, result, applied);
+        }
+        let (mut entries, restore) = (mem::take(&mut effects.apply), effects.restore.take());
+        entries.drain(..).for_each(|entry| self.apply(&entry));
+        self.raft.effects().apply = entries;
+        if let Some(meta) = restore {
+            self.begin_restore(meta);
+        }
     }
 
     /// When [`Input::Wake`] is next needed: possibly now (more entries can be applied), or never.
@@ -275,20 +321,6 @@ impl<S: StateMachine> Replica<S> {
         self.work.answers.push((id, Outcome::Refused(refusal)));
     }
 
-    /// Handles the answer of the core to a proposal: its position in the log, or why it was
-    /// refused.
-    fn handle_proposal_result(
-        &mut self,
-        id: ProposalId,
-        result: Result<LogPosition, ProposalRefusal>,
-    ) {
-        let deadline = self.not_appended.remove(&id).expect("the core answers each proposal once");
-        match result {
-            Ok(at) => self.proposals.insert(id, at, deadline),
-            Err(refusal) => self.work.answers.push((id, Outcome::Refused(refusal))),
-        }
-    }
-
     fn apply(&mut self, entry: &Entry) {
         let at = entry.position;
         assert!(self.restoring.is_none(), "cannot apply {at} while restoring a snapshot");
@@ -328,17 +360,6 @@ impl<S: StateMachine> Replica<S> {
         self.work.reads.push((id, Err(refused)));
     }
 
-    fn handle_read_result(&mut self, id: ReadId, result: Result<Index, ReadRefusal>) {
-        match result {
-            Ok(index) => self.reads.confirm(id, index),
-            Err(refusal) if self.reads.refuse(id) => {
-                self.work.reads.push((id, Err(refusal)));
-            }
-            // The read was already answered when its deadline passed.
-            Err(_) => {}
-        }
-    }
-
     fn answer_reads(&mut self) {
         if self.restoring.is_some() {
             return;
@@ -365,6 +386,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Starts to replace the state by a snapshot. The entries that it covers are never applied one
     /// by one, so it stays unknown which of the proposals at these indexes were committed.
+    #[cold]
     fn begin_restore(&mut self, meta: SnapshotMeta) {
         let position = meta.position;
         assert!(self.applied < position.index, "{position} is older than {}", self.applied);
@@ -415,6 +437,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Ends the replica: without its state it can do nothing, and another attempt would fail too.
+    #[cold]
     fn restore_failed(&mut self, snapshot: LogPosition, why: &str) {
         self.end(UnknownCause::Failed);
         self.work.restore_error = Some(format!("snapshot {snapshot}: {why}"));
@@ -497,13 +520,14 @@ impl<S: StateMachine> Replica<S> {
     // Stopping and failing.
 
     /// Ends the replica: cancels all other work, and answers everybody who waits.
+    #[cold]
     fn end(&mut self, cause: UnknownCause) {
         self.ended = Some(cause);
         let work = &mut self.work;
         (work.write, work.restore, work.snapshot) = (None, None, None);
         work.send.clear();
         work.chunks.clear();
-        let not_appended = std::mem::take(&mut self.not_appended).into_keys();
+        let not_appended = mem::take(&mut self.not_appended).into_keys();
         let appended = std::iter::from_fn(|| self.proposals.take_any());
         work.answers.extend(not_appended.chain(appended).map(|id| (id, Outcome::Unknown(cause))));
         let reads = std::iter::from_fn(|| self.reads.take_any());
@@ -512,7 +536,7 @@ impl<S: StateMachine> Replica<S> {
             work.transfers.push((id, Err(TransferFailure::Stopped)));
         }
         self.membership_changes.end(cause);
-        self.work.membership_changes.extend(self.membership_changes.take_answers());
+        self.membership_changes.move_answers(&mut self.work.membership_changes);
         self.end_snapshot_request(Err(SnapshotFailure::Stopped));
         if let Some((id, _)) = self.snapshot_awaiting_mark.take() {
             self.work.snapshots_taken.push((id, Err(SnapshotFailure::Stopped)));
@@ -520,6 +544,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Answers requests that arrive after the end. They never reached the core.
+    #[cold]
     fn refuse_after_end(&mut self, input: Input) {
         let work = &mut self.work;
         match input {

@@ -182,6 +182,35 @@ pub enum SnapshotFailure {
     Stopped,
 }
 
+impl<R> Work<R> {
+    /// Removes all work. The lists keep their memory.
+    pub(super) fn clear(&mut self) {
+        let Work {
+            write,
+            send,
+            chunks,
+            restore,
+            answers,
+            reads,
+            snapshot,
+            snapshots_taken,
+            transfers,
+            membership_changes,
+            notes,
+            restore_error,
+        } = self;
+        (*write, *restore, *snapshot, *restore_error) = (None, None, None, None);
+        send.clear();
+        chunks.clear();
+        answers.clear();
+        reads.clear();
+        snapshots_taken.clear();
+        transfers.clear();
+        membership_changes.clear();
+        notes.clear();
+    }
+}
+
 impl<R> Default for Work<R> {
     fn default() -> Work<R> {
         Work {
