@@ -14,18 +14,20 @@
 //! never decrease, memberships are valid, chunks lie inside their snapshot. The consensus core
 //! checks whether a message is consistent with the node's state.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use std::borrow::Cow;
+
+use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    HEAD_BYTES_MAX, HEAD_BYTES_TYPICAL, TERM_OR_INDEX_MAX, append_value, decode_payload,
-    decode_value, encode_payload, validate_meta, validate_position,
+    HEAD_BYTES_MAX, HEAD_BYTES_TYPICAL, KIND_COMMAND, TERM_OR_INDEX_MAX, append_value,
+    decode_payload, decode_value, encode_payload, validate_meta, validate_position,
 };
 use crate::buffer;
 use crate::config::ENTRY_BYTES_LIMIT;
 use crate::message::{AppendResult, Body, Message};
 use crate::state_machine::Malformed;
-use crate::types::{ClusterId, Entry, Index, LogPosition, NodeId, Term};
+use crate::types::{ClusterId, Entry, Index, LogPosition, NodeId, Payload, Term};
 use crate::write::SnapshotMeta;
 
 /// The largest frame that any valid [`Config`](crate::config::Config) allows, a little more than 1
@@ -62,22 +64,27 @@ pub(super) fn encode_frame_without_large(
     large_min: usize,
     out: &mut BytesMut,
 ) -> Vec<(usize, Bytes)> {
-    let (body, payloads) = split_body(&message.body);
     let Message { from, to, term, id, .. } = *message;
-    let copied = |payload: &Bytes| payload.len() < large_min;
-    let copied_bytes: usize = payloads.iter().filter(|it| copied(it)).map(Bytes::len).sum();
+    let body = head_of(&message.body);
+    let lengths = body.payload_lengths();
+    let copied_bytes: usize = lengths.filter(|length| *length < large_min).sum();
     let start = out.len();
     out.reserve(PREFIX_BYTES + HEAD_LEN_BYTES + HEAD_BYTES_TYPICAL + copied_bytes);
     // Lengths and checksum are filled in at the end.
-    out.put_bytes(0, PREFIX_BYTES + HEAD_LEN_BYTES);
+    out.extend_from_slice(&[0; PREFIX_BYTES + HEAD_LEN_BYTES]);
     let head_len = append_value(&Head { cluster, from, to, term, id, body }, out);
     let mut large = Vec::new();
-    for payload in payloads {
-        if copied(&payload) {
-            out.put_slice(&payload);
+    let mut put = |payload: &Bytes| {
+        if payload.len() < large_min {
+            out.extend_from_slice(payload);
         } else {
-            large.push((out.len(), payload));
+            large.push((out.len(), payload.clone()));
         }
+    };
+    match &message.body {
+        Body::Append { entries, .. } => entries.iter().for_each(|it| put(&payload_of(it).1)),
+        Body::InstallSnapshot { data, .. } => put(data),
+        _ => {}
     }
     let large_bytes: usize = large.iter().map(|(_, payload)| payload.len()).sum();
     let frame = &mut out[start..];
@@ -111,6 +118,7 @@ impl FrameDecoder {
     ///
     /// Each payload is copied into a buffer of its own: a slice would keep all of `buffer` in
     /// memory for as long as the entry exists.
+    #[inline]
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<(ClusterId, Message)>, Malformed> {
         let Some(len) = buffer.get(..4) else { return Ok(None) };
         let len = u32_of(len) as usize;
@@ -132,6 +140,7 @@ impl FrameDecoder {
     }
 }
 
+#[inline(always)]
 fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
     let (computed, stored) = (frame_crc(frame, []), u32_of(&frame[4..PREFIX_BYTES]));
     if computed != stored {
@@ -185,7 +194,7 @@ enum HeadBody {
     AppendConflict { prev: Index, hint: LogPosition },
     Heartbeat { round: u64, commit: Index, leader_commit: Index },
     HeartbeatReply { round: u64, matched: Index, received: Index, applied: Index },
-    InstallSnapshot { meta: SnapshotMeta, offset: u64, data_length: u32 },
+    InstallSnapshot { meta: Box<SnapshotMeta>, offset: u64, data_length: u32 },
     SnapshotReply { position: LogPosition, next_offset: Option<u64> },
     TimeoutNow { last: LogPosition },
     ReadIndex,
@@ -205,9 +214,28 @@ struct Payloads<'a> {
     rest: &'a [u8],
 }
 
-fn split_body(body: &Body) -> (HeadBody, Vec<Bytes>) {
-    let mut payloads = Vec::new();
-    let head = match body {
+impl HeadBody {
+    fn payload_lengths(&self) -> impl Iterator<Item = usize> {
+        let (entries, data) = match self {
+            HeadBody::Append { entries, .. } => (&entries[..], None),
+            HeadBody::InstallSnapshot { data_length, .. } => (&[][..], Some(*data_length)),
+            _ => (&[][..], None),
+        };
+        entries.iter().map(|entry| entry.length).chain(data).map(|length| length as usize)
+    }
+}
+
+/// Like [`encode_payload`], but only borrows a command.
+fn payload_of(entry: &Entry) -> (u8, Cow<'_, Bytes>) {
+    if let Payload::Command(command) = &entry.payload {
+        return (KIND_COMMAND, Cow::Borrowed(command));
+    }
+    let (kind, bytes) = encode_payload(&entry.payload);
+    (kind, Cow::Owned(bytes))
+}
+
+fn head_of(body: &Body) -> HeadBody {
+    match body {
         Body::PreVote { last } => HeadBody::PreVote { last: *last },
         Body::PreVoteReply { granted, request_term, removed } => HeadBody::PreVoteReply {
             granted: *granted,
@@ -224,9 +252,8 @@ fn split_body(body: &Body) -> (HeadBody, Vec<Bytes>) {
             for entry in entries {
                 assert_eq!(entry.index(), index.next(), "entries of an append have no gap");
                 index = entry.index();
-                let (kind, payload) = encode_payload(&entry.payload);
+                let (kind, payload) = payload_of(entry);
                 heads.push(HeadEntry { term: entry.term(), kind, length: length_of(&payload) });
-                payloads.push(payload);
             }
             HeadBody::Append { prev: *prev, commit: *commit, entries: heads }
         }
@@ -246,9 +273,8 @@ fn split_body(body: &Body) -> (HeadBody, Vec<Bytes>) {
             applied: *applied,
         },
         Body::InstallSnapshot { meta, offset, data } => {
-            payloads.push(data.clone());
             let data_length = length_of(data);
-            HeadBody::InstallSnapshot { meta: meta.clone(), offset: *offset, data_length }
+            HeadBody::InstallSnapshot { meta: Box::new(meta.clone()), offset: *offset, data_length }
         }
         Body::SnapshotReply { position, next_offset } => {
             HeadBody::SnapshotReply { position: *position, next_offset: *next_offset }
@@ -256,12 +282,12 @@ fn split_body(body: &Body) -> (HeadBody, Vec<Bytes>) {
         Body::TimeoutNow { last } => HeadBody::TimeoutNow { last: *last },
         Body::ReadIndex => HeadBody::ReadIndex,
         Body::ReadIndexReply { index } => HeadBody::ReadIndexReply { index: *index },
-    };
-    (head, payloads)
+    }
 }
 
-/// The reverse of [`split_body`]. `term` is the sender's current term, so the sender's log cannot
+/// Joins a head and its payloads. `term` is the sender's current term, so the sender's log cannot
 /// hold an entry of a later term.
+#[inline(always)]
 fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<Body, Malformed> {
     Ok(match head {
         HeadBody::PreVote { last } => {
@@ -294,7 +320,7 @@ fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<
             Body::HeartbeatReply { round, matched, received, applied }
         }
         HeadBody::InstallSnapshot { meta, offset, data_length } => {
-            let meta = validate_meta(meta)?;
+            let meta = validate_meta(*meta)?;
             check_position("the snapshot", meta.position, term)?;
             let data = payloads.take(data_length)?;
             if offset.checked_add(u64::from(data_length)).is_none_or(|end| meta.body_bytes < end) {

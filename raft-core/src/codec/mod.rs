@@ -23,7 +23,9 @@ mod frame_buffer;
 pub(crate) mod user_value;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
-use bytes::{BufMut, Bytes, BytesMut};
+use bincode::enc::write::Writer;
+use bincode::error::EncodeError;
+use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -96,13 +98,28 @@ pub(crate) fn encode_value<T: Serialize>(value: &T) -> BytesMut {
 
 /// Appends an encoded value, and returns its length.
 fn append_value<T: Serialize>(value: &T, out: &mut BytesMut) -> usize {
-    let len = bincode::serde::encode_into_std_write(value, &mut out.writer(), BINCODE_CONFIG)
+    let before = out.len();
+    bincode::serde::encode_into_writer(value, Appender(out), BINCODE_CONFIG)
         .expect("our own types can always be encoded into memory");
+    let len = out.len() - before;
     assert!(len <= HEAD_BYTES_MAX, "a head of {len} bytes");
     len
 }
 
+/// Lets bincode append to a buffer. Unlike with `io::Write`, each integer is written with a few
+/// instructions instead of a call of `memcpy`.
+struct Appender<'a>(&'a mut BytesMut);
+
+impl Writer for Appender<'_> {
+    #[inline(always)]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
 /// Decodes the value at the beginning of `bytes`, and returns it with its length.
+#[inline(always)]
 pub(crate) fn decode_head<T: DeserializeOwned>(
     bytes: &[u8],
     what: &str,
@@ -111,6 +128,7 @@ pub(crate) fn decode_head<T: DeserializeOwned>(
         .map_err(|error| Malformed::new(format!("{what} that cannot be read: {error}")))
 }
 
+#[inline(always)]
 pub(crate) fn decode_value<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Malformed> {
     let (value, used) = decode_head(bytes, what)?;
     if used < bytes.len() {
