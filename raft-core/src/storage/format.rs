@@ -412,9 +412,10 @@ pub fn zero_sectors(bytes: &[u8]) -> u32 {
 
 /// Whether all bytes are zero.
 pub fn is_zero(bytes: &[u8]) -> bool {
-    // Comparing sectors is faster than testing each byte, and most of a 64 MiB segment is zero.
-    static ZEROES: [u8; SECTOR] = [0; SECTOR];
-    bytes.chunks(SECTOR).all(|part| *part == ZEROES[..part.len()])
+    // Comparing pages is faster than testing each byte, and most of a 64 MiB segment is zero.
+    static ZEROES: [u8; PAGE] = [0; PAGE];
+    bytes.first().is_none_or(|first| *first == 0)
+        && bytes.chunks(PAGE).all(|part| *part == ZEROES[..part.len()])
 }
 
 /// Rounded up to whole pages.

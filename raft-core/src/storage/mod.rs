@@ -39,7 +39,7 @@ use bytes::Bytes;
 
 use self::disk::Disk;
 use self::error::StorageError;
-use self::format::{Mismatch, Record, RecordKind};
+use self::format::{BATCH_HEAD, Mismatch, RECORD_HEAD, Record, RecordKind};
 use self::meta::Meta;
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};
 use self::recovery::{ExaminedLog, choose_snapshot, examine};
@@ -47,7 +47,7 @@ pub use self::removal::{FileRemover, Removal};
 pub use self::segment::{NewSegment, SegmentJob, WAL_DIR};
 use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
 use self::wal::{SegmentFactory, Wal};
-use crate::types::{Entry, HardState, LogPosition, Term, WriteId};
+use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
 use crate::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
 
 /// The settings for log files.
@@ -292,14 +292,15 @@ impl Storage {
 
     fn write_all(&mut self, writes: &[Write]) -> Result<Written, StorageError> {
         // Make room first: if that fails, nothing has been written and the state is unchanged.
-        self.wal.make_room(&self.state, &possible_records(writes))?;
+        self.wal.make_room(&self.state, batch_length_max(writes))?;
         let mut refused = Vec::new();
         let mut no_space = Vec::new();
         for write in writes {
             self.write_snapshot_files(write, &mut refused, &mut no_space)?;
         }
 
-        let mut records = Vec::new();
+        let mut records =
+            Vec::with_capacity(1 + writes.iter().map(|it| it.entries.len()).sum::<usize>());
         if self.wal.is_segment_empty() {
             records.push(self.state.state_record().encode());
         }
@@ -479,23 +480,28 @@ fn apply_and_encode(state: &mut LogState, records: &mut Vec<Record<Bytes>>, reco
     records.push(record.encode());
 }
 
-/// All records that these writes could produce. Used to compute how much room the writes need.
-fn possible_records(writes: &[Write]) -> Vec<Record<Bytes>> {
-    let mut records = Vec::new();
+/// The length of a batch of all records that these writes could produce.
+fn batch_length_max(writes: &[Write]) -> u64 {
+    let mut length = BATCH_HEAD as u64;
+    let length_of = |record: LogRecord| record.encode().length();
     for write in writes {
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
-                records.push(
-                    LogRecord::SnapshotMark { meta: meta.clone(), restarts_log: true }.encode(),
-                );
+                let meta = meta.clone();
+                length += length_of(LogRecord::SnapshotMark { meta, restarts_log: true });
             }
         }
-        records.extend(write.hard_state.map(|new| LogRecord::HardState(new).encode()));
-        records
-            .extend(write.truncate_from.map(|_| LogRecord::Truncate(LogPosition::ORIGIN).encode()));
-        records.extend(write.entries.iter().map(|entry| LogRecord::Entry(entry.clone()).encode()));
+        length += write.hard_state.map(LogRecord::HardState).map_or(0, length_of);
+        let truncation = write.truncate_from.map(|_| LogRecord::Truncate(LogPosition::ORIGIN));
+        length += truncation.map_or(0, length_of);
+        for entry in &write.entries {
+            length += match &entry.payload {
+                Payload::Command(command) => (RECORD_HEAD + command.len()) as u64,
+                _ => length_of(LogRecord::Entry(entry.clone())),
+            };
+        }
     }
-    records
+    length
 }
 
 fn owner(meta: &Meta) -> FileOwner {

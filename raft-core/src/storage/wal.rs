@@ -175,14 +175,9 @@ impl Wal {
         })
     }
 
-    /// Makes sure that a batch of these records fits into the current segment, if need be by
+    /// Makes sure that a batch of this length fits into the current segment, if need be by
     /// switching to the next one. If it fails with `NoSpace`, the log is unchanged.
-    pub fn make_room(
-        &mut self,
-        state: &LogState,
-        records: &[Record<Bytes>],
-    ) -> Result<(), StorageError> {
-        let length = batch_length(records);
+    pub fn make_room(&mut self, state: &LogState, length: u64) -> Result<(), StorageError> {
         let end = self.offset + up_to_page(length) + PAGE as u64;
         if !self.is_segment_empty() && end <= self.current().length {
             return Ok(());

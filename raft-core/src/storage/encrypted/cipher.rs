@@ -65,41 +65,41 @@ impl FileCipher {
         self.for_each_group(first_sector, bytes, |blocks| self.contents.decrypt_blocks(blocks));
     }
 
+    /// Applies `work` to the sectors that are not zero, to up to `GROUP` consecutive ones at once.
     fn for_each_group(&self, mut number: u64, bytes: &mut [u8], work: impl Fn(&mut [Block])) {
-        let (sectors, rest) = bytes.as_chunks_mut::<SECTOR>();
+        let (mut sectors, rest) = bytes.as_chunks_mut::<SECTOR>();
         assert!(rest.is_empty(), "only whole sectors are encrypted");
-        for run in sectors.chunk_by_mut(|one, next| is_zero(one) == is_zero(next)) {
-            for group in run.chunks_mut(GROUP) {
-                if !is_zero(&group[0]) {
-                    let tweaks = self.tweaks_of(number, group.len());
-                    let blocks = group.as_flattened_mut().as_chunks_mut::<BLOCK>().0;
-                    xor_tweaks(blocks, &tweaks);
-                    work(Array::cast_slice_from_core_mut(blocks));
-                    xor_tweaks(blocks, &tweaks);
-                }
-                number += group.len() as u64;
+        let mut tweaks = [[0; BLOCKS]; GROUP];
+        while !sectors.is_empty() {
+            let count = sectors.iter().take(GROUP).take_while(|it| !is_zero(&it[..])).count();
+            if 0 < count {
+                self.fill_tweaks(number, &mut tweaks[..count]);
+                let blocks = sectors[..count].as_flattened_mut().as_chunks_mut::<BLOCK>().0;
+                xor_tweaks(blocks, tweaks.as_flattened());
+                work(Array::cast_slice_from_core_mut(blocks));
+                xor_tweaks(blocks, tweaks.as_flattened());
             }
+            let done = count.max(1);
+            (sectors, number) = (&mut sectors[done..], number + done as u64);
         }
     }
 
-    /// One tweak for each block of these sectors. The tweak of a sector's first block is the
+    /// Computes a tweak for each block of some sectors. The tweak of a sector's first block is the
     /// encrypted sector number. Each further tweak is the previous tweak, doubled in the field
     /// GF(2^128) of IEEE 1619.
-    fn tweaks_of(&self, first_sector: u64, count: usize) -> [u128; GROUP * BLOCKS] {
+    fn fill_tweaks(&self, first_sector: u64, tweaks: &mut [[u128; BLOCKS]]) {
         let mut first = [Block::default(); GROUP];
         for (block, number) in first.iter_mut().zip(first_sector..) {
             *block = u128::from(number).to_le_bytes().into();
         }
-        self.tweaks.encrypt_blocks(&mut first[..count]);
-        let mut tweaks = [0; GROUP * BLOCKS];
-        for (sector, first) in tweaks.as_chunks_mut::<BLOCKS>().0.iter_mut().zip(&first[..count]) {
+        self.tweaks.encrypt_blocks(&mut first[..tweaks.len()]);
+        for (sector, first) in tweaks.iter_mut().zip(&first) {
             let mut next = u128::from_le_bytes((*first).into());
             for tweak in sector {
                 *tweak = next;
                 next = (next << 1) ^ ((next >> 127) * 0x87);
             }
         }
-        tweaks
     }
 }
 

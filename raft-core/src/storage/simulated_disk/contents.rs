@@ -64,7 +64,14 @@ pub(super) struct Contents {
 
 impl File {
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
-        for part in sector_parts(offset, data.len()) {
+        // A small log batch is padded with zeroes, which change nothing in an unused part.
+        let is_unused = self.sync_failed.is_empty() && self.live.end_of_positions() <= offset;
+        let is_padded = is_unused && data.get(SECTOR_BYTES..).is_some_and(is_zero);
+        let changed = if is_padded { SECTOR_BYTES } else { data.len() };
+        if self.live.stored.is_empty() {
+            self.live.stored.reserve(changed / SECTOR_BYTES + PAGE / SECTOR_BYTES);
+        }
+        for part in sector_parts(offset, changed) {
             self.write_sector(part.number, part.at, &data[part.in_data]);
         }
         if !data.is_empty() {
@@ -85,7 +92,7 @@ impl File {
 
     fn write_sector(&mut self, sector: u64, at: usize, bytes: &[u8]) {
         let old = self.live.sector(sector);
-        let same = old.map_or(is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
+        let same = old.map_or_else(|| is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
         match self.sync_failed.take(sector) {
             // Writing makes the sector dirty again, even with the same bytes, so the next sync
             // writes it.
@@ -192,14 +199,16 @@ impl File {
 impl Contents {
     /// Fills `buf` from `offset`. The caller checks that the file is long enough.
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) {
-        for part in sector_parts(offset, buf.len()) {
-            let target = &mut buf[part.in_data];
-            match self.sector(part.number) {
-                Some(sector) => target.copy_from_slice(&sector[part.at..part.at + target.len()]),
-                // The first write to untouched memory is expensive, so a buffer that is already
-                // zero is not filled again.
-                None if is_zero(target) => {}
-                None => target.fill(0),
+        // The first write to untouched memory is expensive, so a buffer that is already zero is not
+        // filled again.
+        if !is_zero(buf) {
+            buf.fill(0);
+        }
+        let in_use = self.end_of_positions().saturating_sub(offset).min(buf.len() as u64);
+        for part in sector_parts(offset, in_use as usize) {
+            if let Some(sector) = self.sector(part.number) {
+                let target = &mut buf[part.in_data];
+                target.copy_from_slice(&sector[part.at..part.at + target.len()]);
             }
         }
     }

@@ -296,7 +296,7 @@ impl SimulatedDisk {
         self.state().ops
     }
 
-    /// The newest operations, oldest first (at most 1000).
+    /// The newest operations, oldest first (at most 100).
     pub fn log(&self) -> Vec<Op> {
         self.state().log.iter().cloned().collect()
     }

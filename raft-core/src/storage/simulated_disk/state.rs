@@ -1,7 +1,7 @@
 //! The whole state of a disk, and the small steps that change it. The operations of a process are
 //! in `handle.rs`, crashes in `crash.rs` and `images.rs`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
 use std::io;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(super) struct State {
     pub(super) ops: u64,
     pub(super) log: VecDeque<Op>,
     /// A digest of the operations so far.
-    history: XxHash64,
+    history: u64,
 }
 
 /// The random streams of the disk. They are independent, so a draw from one stream does not affect
@@ -79,7 +79,7 @@ pub(super) struct PlannedFault {
 }
 
 /// The maximum number of operations kept in `State::log`.
-const LOG_OPS_MAX: usize = 1000;
+const LOG_OPS_MAX: usize = 100;
 
 impl State {
     pub(super) fn new(seed: u64) -> State {
@@ -104,7 +104,7 @@ impl State {
             random: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
             ops: 0,
             log: VecDeque::new(),
-            history: XxHash64::with_seed(0),
+            history: 0,
         }
     }
 
@@ -160,8 +160,8 @@ impl State {
         if self.log.len() == LOG_OPS_MAX {
             self.log.pop_front();
         }
-        self.history.write(path.as_bytes());
-        [kind as u64, offset, bytes].iter().for_each(|part| self.history.write_u64(*part));
+        let numbers = offset.rotate_left(24) ^ (bytes << 3) ^ kind as u64;
+        self.history = XxHash64::oneshot(self.history ^ numbers, path.as_bytes());
         self.log.push_back(Op { number: self.ops, kind, path, offset, bytes });
         Ok(())
     }
@@ -272,17 +272,20 @@ impl State {
     /// through a crash.
     pub(super) fn free_unreachable(&mut self) {
         let reachable = self.reachable();
-        self.files.retain(|inode, file| 0 < file.handles || reachable.contains(inode));
+        self.files.retain(|inode, file| 0 < file.handles || reachable.binary_search(inode).is_ok());
     }
 
-    /// Files that have a name, or may have one after a crash.
-    pub(super) fn reachable(&self) -> BTreeSet<u64> {
+    /// Files that have a name, or may have one after a crash. Sorted, without duplicates.
+    pub(super) fn reachable(&self) -> Vec<u64> {
         let named = self.live.names.values().chain(self.durable.names.values()).copied();
-        named.chain(self.pending.iter().filter_map(Change::inode)).collect()
+        let mut all = Vec::from_iter(named.chain(self.pending.iter().filter_map(Change::inode)));
+        all.sort_unstable();
+        all.dedup();
+        all
     }
 
     pub(super) fn digest(&self) -> u64 {
-        let mut digest = self.history.clone();
+        let mut digest = XxHash64::with_seed(self.history);
         for (file, tree) in [("live", &self.live), ("durable", &self.durable)] {
             digest.write(file.as_bytes());
             for dir in &tree.dirs {

@@ -79,8 +79,10 @@ impl SnapshotReader {
             file.read_at(0, &mut bytes).map_err(disk.failed("read", path))?;
             Ok(bytes)
         };
-        let header_length = header_length(&read(PAGE_BYTES)?, &name)?;
-        let meta = decode_header(&read(header_length)?, snapshots.owner(), &name)?;
+        let page = read(PAGE_BYTES)?;
+        let header_length = header_length(&page, &name)?;
+        let header = if header_length == PAGE_BYTES { page } else { read(header_length)? };
+        let meta = decode_header(&header, snapshots.owner(), &name)?;
         let header_length = header_length as u64;
         if file_length - header_length != meta.body_bytes {
             let expected = format!("a body of {} bytes", meta.body_bytes);

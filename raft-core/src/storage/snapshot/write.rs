@@ -6,7 +6,9 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash64;
 
-use super::format::{Footer, encode_footer, encode_header, encode_record};
+use super::format::{
+    FOOTER_BYTES, Footer, RECORD_HEAD_BYTES, encode_footer, encode_header, encode_record,
+};
 use super::read::SnapshotReader;
 use super::{SNAPSHOT_DIR, SnapshotStore, path_of};
 use crate::membership::Membership;
@@ -64,6 +66,7 @@ impl SnapshotWriter {
     /// When the piece is empty or longer than `PIECE_BYTES_MAX`.
     pub fn write_piece(&mut self, piece: &[u8]) -> Result<(), StorageError> {
         let before = self.buffer.len();
+        self.buffer.reserve(RECORD_HEAD_BYTES + piece.len() + FOOTER_BYTES);
         encode_record(piece, &mut self.buffer);
         self.digest.write(&self.buffer[before..]);
         self.meta.body_bytes += (self.buffer.len() - before) as u64;
