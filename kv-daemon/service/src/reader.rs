@@ -108,6 +108,7 @@ impl<'a> Reader<'a> {
         self.malformed_at(self.field_at, text)
     }
 
+    #[cold]
     fn malformed_at(&self, at: usize, text: impl std::fmt::Display) -> Malformed {
         Malformed::new(format!("{} at byte {at}: {text}", self.what))
     }

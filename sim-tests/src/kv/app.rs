@@ -1,6 +1,9 @@
 //! The key-value service as an application of the simulation. It uses the store and the request
 //! handling of the daemon.
 
+use std::array;
+use std::io::Write;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,12 +49,12 @@ impl App for Kv {
         let key = key_name(op.key);
         let value = || {
             // The value begins with the operation's id, so it is unique.
-            let mut value = format!("{}.", id.0).into_bytes();
+            let mut value = Vec::with_capacity(op.size.max(11) as usize + 1);
+            write!(value, "{}.", id.0).expect("a vector takes all bytes");
             // Large values of even size alternate between zeroes and letters, to test the storage
             // code: on a disk, a sector of zeroes looks as if it was never written.
             let zeroes = op.size.is_multiple_of(2);
             let len = value.len().max(op.size as usize);
-            value.reserve_exact(len - value.len());
             for kib in 0..len.div_ceil(1024) {
                 let filler = if zeroes && kib.is_multiple_of(2) { 0 } else { b'x' };
                 value.resize(len.min((kib + 1) * 1024), filler);
@@ -142,11 +145,7 @@ impl App for Kv {
     /// Leaves out the contents of the history and of the saved answers, which are most of the
     /// state.
     fn partial_digest(state: &SharedStore) -> u64 {
-        let store = state.view();
-        let (changes, change_bytes) = store.history_size();
-        let (answers, answer_bytes) = store.answers_size();
-        let numbers = [store.oldest_revision(), changes, change_bytes, answers, answer_bytes];
-        numbers.into_iter().fold(store.without_history().without_answers().digest(), mix)
+        state.partial_digest()
     }
 
     fn due_commands(
@@ -156,8 +155,11 @@ impl App for Kv {
         term: Term,
         applied: Index,
     ) -> Vec<Bytes> {
-        // Room for about 10 to 600 changes.
-        let history_bytes_max = 2_000 << (plan.seed % 7);
+        // Room for about 10 to 600 changes. A full history is compacted to half of that. `Upkeep`
+        // alone frees a sixteenth, which for so small a history is often a single change.
+        let full = 2_000 << (plan.seed % 7);
+        let (_, history_bytes) = state.history_size();
+        let history_bytes_max = if full < history_bytes { full / 2 } else { full };
         // How long slots may stay frozen. After the faults, this is enough to finish a move even on
         // the slowest links.
         let frozen_max = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
@@ -355,7 +357,13 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
 }
 
 fn key_name(number: u16) -> Bytes {
-    Bytes::from(format!("k{number}"))
+    // Clones of static bytes need no reference count.
+    static COMMON: LazyLock<[String; 128]> =
+        LazyLock::new(|| array::from_fn(|it| format!("k{it}")));
+    match COMMON.get(usize::from(number)) {
+        Some(name) => Bytes::from_static(name.as_bytes()),
+        None => Bytes::from(format!("k{number}")),
+    }
 }
 
 /// The revision at which the key was last modified according to this answer, if it says.

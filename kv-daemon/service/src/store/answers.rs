@@ -20,9 +20,9 @@ use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::Store;
 use super::ordered_map::OrderedMap;
 use super::record::Key;
+use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
 use crate::request::{OperationResult, RETRY_KEY_BYTES_MAX, TransactionResult};
 use crate::store::command::Reply;
@@ -51,13 +51,37 @@ const BYTES_MAX: u64 = 64 << 20;
 /// The memory overhead of an answer, in addition to its retry key and its results.
 const ANSWER_OVERHEAD_BYTES: u64 = 200;
 
+/// Answers that take at most this much memory are kept in encoded form; see [`Form`].
+const ENCODED_BYTES_MAX: u64 = 4 << 10;
+
 /// The kept answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answers {
-    by_key: OrderedMap<RetryKey, Answered>,
-    /// The same keys in the order in which they were answered.
-    by_index: OrderedMap<AnswerPosition, ()>,
+    /// The answers, the oldest first.
+    by_position: OrderedMap<AnswerPosition, Kept>,
+    /// For each retry key: the log index of its answer.
+    index_by_key: OrderedMap<RetryKey, u64>,
     bytes: u64,
+}
+
+/// An answer in the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Kept {
+    /// The result of [`Answered::bytes`].
+    bytes: u64,
+    form: Form,
+}
+
+/// How an answer is kept in memory. Both forms are shared, so copying a part of the map, or taking
+/// a snapshot, copies no results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Form {
+    /// The retry key and the answer, encoded as in a snapshot. Most answers are never used, but are
+    /// written to several snapshots, which then only have to copy these bytes.
+    Encoded(Arc<[u8]>),
+    /// A large answer. It shares the values that it has read with the store, so neither the write
+    /// nor a retry copies them.
+    Decoded(Arc<Answered>),
 }
 
 /// Up to 128 bytes that a client has chosen.
@@ -76,8 +100,7 @@ pub(crate) struct Answered {
     command: u64,
     /// The part of the write's first key that decides its slot; `None` if the write has no key.
     pub routing_key: Option<Key>,
-    /// Shared, so that copying a part of the map, or taking a snapshot, copies no results.
-    reply: Arc<StoredReply>,
+    reply: StoredReply,
 }
 
 /// The replies that are kept: those to commands that were carried out.
@@ -151,8 +174,10 @@ impl Answers {
     /// command used the retry key or there is no room. `None` means: execute the command. `command`
     /// is the command's `fingerprint`.
     pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
-        match self.by_key.get(retry_key) {
-            Some(answered) if answered.command == command => Some((*answered.reply).clone().into()),
+        let position =
+            self.index_by_key.get(retry_key).map(|index| (*index, RetryKey::new(retry_key)));
+        match position.and_then(|it| self.by_position.get(&it)).map(Kept::to_answered) {
+            Some(answered) if answered.command == command => Some(answered.reply.into()),
             Some(_) => Some(Reply::RetryKeyReused),
             None if BYTES_MAX < self.bytes => Some(Reply::TooManyAnswers),
             None => None,
@@ -179,21 +204,19 @@ impl Answers {
                 }
             }
         }
-        self.insert(
-            RetryKey::new(retry_key),
-            Answered { index: index.0, command, routing_key, reply: Arc::new(reply) },
-        );
+        let answered = Answered { index: index.0, command, routing_key, reply };
+        self.insert(RetryKey::new(retry_key), answered);
     }
 
     /// Keeps an answer that was copied from another cluster by the log entry at `index`. If the
     /// retry key is already in use here, a retry gets this cluster's answer, or is refused as a
     /// different write. In both cases it is not carried out twice.
     pub fn keep_copy(&mut self, key: RetryKey, answered: Answered, index: Index) {
-        let answered = match self.by_key.remove(&key) {
+        let position = self.index_by_key.get(&key).map(|index| (*index, key.clone()));
+        let answered = match position.and_then(|it| self.by_position.remove(&it)) {
             Some(own) => {
-                self.bytes -= own.bytes(&key);
-                self.by_index.remove(&(own.index, key.clone()));
-                own
+                self.bytes -= own.bytes;
+                own.to_answered()
             }
             None => answered,
         };
@@ -210,45 +233,49 @@ impl Answers {
     pub fn after(
         &self,
         position: Option<&AnswerPosition>,
-    ) -> impl Iterator<Item = (&AnswerPosition, &Answered)> {
-        let positions = self.by_index.range(position.map_or(Bound::Unbounded, Bound::Excluded));
-        positions.filter_map(|(position, ())| Some((position, self.by_key.get(&position.1)?)))
+    ) -> impl Iterator<Item = (&AnswerPosition, Answered)> {
+        let kept = self.by_position.range(position.map_or(Bound::Unbounded, Bound::Excluded));
+        kept.map(|(position, kept)| (position, kept.to_answered()))
     }
 
     fn insert(&mut self, key: RetryKey, answered: Answered) {
-        self.bytes += answered.bytes(&key);
-        self.by_index.append((answered.index, key.clone()), ());
-        self.by_key.insert(key, answered);
+        let (index, kept) = (answered.index, Kept::new(&key, answered));
+        self.bytes += kept.bytes;
+        self.by_position.append((index, key.clone()), kept);
+        self.index_by_key.insert(key, index);
     }
 
     /// Forgets the answers to entries below an index.
     pub fn forget(&mut self, below: Index) {
-        while let Some(((index, key), ())) = self.by_index.first()
-            && *index < below.0
-        {
-            let (index, key) = (*index, key.clone());
-            self.by_index.remove(&(index, key.clone()));
-            if let Some(answered) = self.by_key.remove(&key) {
-                self.bytes -= answered.bytes(&key);
+        self.by_position.remove_first_while(|(index, key), kept| {
+            if *index < below.0 {
+                self.index_by_key.remove(key);
+                self.bytes -= kept.bytes;
             }
-        }
+            *index < below.0
+        });
     }
 
     /// Whether there is an answer for this retry key.
     pub fn contains(&self, retry_key: &[u8]) -> bool {
-        self.by_key.get(retry_key).is_some()
+        self.index_by_key.get(retry_key).is_some()
     }
 
     /// The log index of the oldest answer.
     pub fn oldest(&self) -> Option<Index> {
-        self.by_index.first().map(|((index, _), ())| Index(*index))
+        self.by_position.first().map(|((index, _), _)| Index(*index))
     }
 
-    /// The answers for a snapshot. They are encoded like [`StoredAnswers`], but not copied.
-    pub fn to_stored(&self) -> Vec<(&RetryKey, &Answered)> {
-        let mut stored = Vec::with_capacity(self.by_key.len());
-        stored.extend(&self.by_key);
-        stored
+    /// Appends the answers for a snapshot, encoded like [`StoredAnswers`].
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        // bincode encodes a list as its length, followed by its items.
+        codec::encode(&(self.by_position.len() as u64), out);
+        for ((_, key), kept) in &self.by_position {
+            match &kept.form {
+                Form::Encoded(bytes) => out.extend_from_slice(bytes),
+                Form::Decoded(answered) => codec::encode(&(key, answered), out),
+            }
+        }
     }
 
     /// Rebuilds the answers from a snapshot, and validates them. The error says what is wrong with
@@ -270,13 +297,7 @@ impl Answers {
 impl Store {
     /// The number of saved answers, and about how much memory they take.
     pub fn answers_size(&self) -> (u64, u64) {
-        (self.answers.by_key.len() as u64, self.answers.bytes)
-    }
-
-    /// The same store without its saved answers.
-    #[must_use]
-    pub fn without_answers(self) -> Store {
-        Store { answers: Answers::default(), ..self }
+        (self.answers.by_position.len() as u64, self.answers.bytes)
     }
 }
 
@@ -285,10 +306,32 @@ pub(crate) fn is_retry_key(key: &Key) -> bool {
     (1..=RETRY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
 }
 
+impl Kept {
+    fn new(key: &RetryKey, answered: Answered) -> Kept {
+        let bytes = answered.bytes(key);
+        if ENCODED_BYTES_MAX < bytes {
+            return Kept { bytes, form: Form::Decoded(Arc::new(answered)) };
+        }
+        let mut encoded = Vec::with_capacity(bytes as usize);
+        codec::encode(&(key, answered), &mut encoded);
+        Kept { bytes, form: Form::Encoded(encoded.into()) }
+    }
+
+    fn to_answered(&self) -> Answered {
+        match &self.form {
+            Form::Encoded(bytes) => {
+                let decoded = codec::decode::<(RetryKey, Answered)>(bytes);
+                decoded.expect("`Kept::new` has encoded these bytes").1
+            }
+            Form::Decoded(answered) => Answered::clone(answered),
+        }
+    }
+}
+
 impl Answered {
     /// About how much memory the answer takes.
     pub fn bytes(&self, key: &RetryKey) -> u64 {
-        let results = match &*self.reply {
+        let results = match &self.reply {
             StoredReply::Transaction(result) => &result.operations[..],
             StoredReply::Granted { .. } | StoredReply::LeasesEnded { .. } => &[],
         };

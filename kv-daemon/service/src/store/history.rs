@@ -24,10 +24,14 @@ const CHANGE_OVERHEAD_BYTES: u64 = 196;
 /// exists because a node sends no heartbeats while it compacts.
 const COMPACTED_CHANGES_MAX: usize = 100_000;
 
+/// Changes are large, and a write copies the last leaf if a view shares it. So the history has
+/// narrower nodes than the other maps.
+const CHANGES_PER_LEAF: usize = 16;
+
 /// The changes of the revisions from `first` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
-    changes: OrderedMap<EventId, Change>,
+    changes: OrderedMap<EventId, Change, CHANGES_PER_LEAF>,
     /// The id of the newest change.
     last: EventId,
     /// The oldest revision that can be read. Earlier changes are forgotten.
@@ -130,16 +134,17 @@ impl History {
 
     fn compact(&mut self, mut first: u64) {
         let mut forgotten = 0;
-        while let Some((&id, change)) = self.changes.first()
-            && id.revision < first
-        {
+        self.changes.remove_first_while(|id, change| {
+            if first <= id.revision {
+                return false;
+            }
             self.bytes -= change.bytes();
-            self.changes.remove(&id);
             forgotten += 1;
             if forgotten == COMPACTED_CHANGES_MAX {
                 first = id.revision + 1;
             }
-        }
+            true
+        });
         self.first = first;
         // The history can end up empty, because moving slots between clusters raises the revision
         // without changing any key.

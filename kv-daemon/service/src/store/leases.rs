@@ -228,6 +228,11 @@ impl Leases {
         Ok(())
     }
 
+    /// Whether there has ever been a lease.
+    pub fn were_used(&self) -> bool {
+        (self.last_number, self.last_id) != (0, 0)
+    }
+
     /// The leases that were granted after the lease with this number, oldest first.
     pub fn after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
         self.all.range(Bound::Excluded(&number))

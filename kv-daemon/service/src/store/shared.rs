@@ -14,7 +14,7 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 use crate::request::{EventId, LeaseInfo, ListQuery, Listed, Record};
 use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
-use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
+use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store};
 use crate::upkeep::LeaderMemory;
 
@@ -157,6 +157,18 @@ impl SharedStore {
     /// The revision at which this cluster last started or stopped serving slots; 0 if it never did.
     pub fn last_move_revision(&self) -> u64 {
         self.read().moves.boundaries.last()
+    }
+
+    /// A digest that is faster to compute than [`Store::digest`]: of the history and the saved
+    /// answers, it covers only the sizes. It holds the lock and copies all values, so it is only
+    /// for small stores, such as those of the simulator.
+    pub fn partial_digest(&self) -> u64 {
+        partial_digest(&self.read())
+    }
+
+    /// See [`Store::history_size`].
+    pub fn history_size(&self) -> (u64, u64) {
+        self.read().history_size()
     }
 
     /// See [`Store::used_bytes`].

@@ -117,29 +117,46 @@ impl SnapshotEncoder {
     }
 
     /// The capacity for a piece: about the size of the whole snapshot if that is less than a full
-    /// piece, so that small stores make small buffers.
-    fn piece_capacity(&self) -> usize {
-        let total = HEADER_BYTES as u64
+    /// piece, so that small stores make small buffers. `other_bytes` is the size of everything but
+    /// the records and the changes.
+    fn piece_capacity(&self, other_bytes: u64) -> usize {
+        let total = other_bytes
             + self.view.bytes
             + self.view.history.bytes()
             + RECORD_HEAD_BYTES as u64 * self.view.map.len() as u64;
         usize::try_from(total).map_or(PIECE_BYTES, |total| total.min(PIECE_BYTES))
     }
+
+    /// Encodes the header, the ownership and the extras. They may take more than a piece.
+    fn beginning(&self) -> Vec<u8> {
+        let store = &self.view;
+        // A typical answer is encoded in less than half of the memory that is counted for it.
+        let estimate = 1024 + store.answers_size().1 / 2;
+        let mut out = Vec::with_capacity(self.piece_capacity(estimate));
+        out.resize(HEADER_BYTES, 0);
+        put_ownership(&mut out, store);
+        let ownership_length = out.len() - HEADER_BYTES;
+        put_extras(&mut out, store);
+        let extras_length = out.len() - HEADER_BYTES - ownership_length;
+        assert!(extras_length <= codec::BYTES_MAX, "the extras take more than 3 GiB");
+        put_header(&mut &mut out[..HEADER_BYTES], store, ownership_length, extras_length);
+        out
+    }
 }
 
 impl SnapshotSource for SnapshotEncoder {
     fn next_piece(&mut self) -> Option<Bytes> {
-        let mut piece = Vec::new();
-        if !self.has_begun {
-            self.has_begun = true;
-            let (ownership, extras) = (ownership_bytes(&self.view), extras_bytes(&self.view));
-            put_header(&mut piece, &self.view, ownership.len(), extras.len());
-            self.rest =
-                if ownership.is_empty() { extras } else { [ownership, extras].concat() }.into();
+        let mut piece = match mem::replace(&mut self.has_begun, true) {
+            false => self.beginning(),
+            true => Vec::new(),
+        };
+        if PIECE_BYTES < piece.len() {
+            self.rest = piece.into();
+            return Some(self.rest.split_to(PIECE_BYTES));
         }
-        piece.reserve_exact(
-            (self.piece_capacity() + self.rest.len()).min(PIECE_BYTES) - piece.len(),
-        );
+        if piece.is_empty() {
+            piece.reserve_exact(self.piece_capacity(self.rest.len() as u64));
+        }
         self.rest.advance(put_prefix(&mut piece, &self.rest));
         if !self.rest.is_empty() {
             return Some(Bytes::from(piece));
@@ -166,7 +183,8 @@ impl SnapshotEncoder {
             if PIECE_BYTES < piece.len() + RECORD_HEAD_BYTES + key.as_bytes().len() {
                 break;
             }
-            put_record_head(piece, key, Some(stored));
+            piece.extend_from_slice(&record_head(key, Some(stored)));
+            piece.extend_from_slice(key.as_bytes());
             last = Some(key);
             // Clone the value only if it does not fit: a clone writes to a reference count that is
             // probably not in the CPU cache.
@@ -200,10 +218,14 @@ impl SnapshotEncoder {
                 self.last_change = changes.next().map(|(id, _)| *id);
                 (id.number, change.before.as_ref())
             };
-            piece.put_u64_le(id.revision);
-            piece.put_u32_le(number);
-            piece.put_u64_le(change.after.as_ref().map_or(0, |after| after.lease));
-            put_record_head(piece, &change.key, record);
+            let lease = change.after.as_ref().map_or(0, |after| after.lease);
+            let mut head = [0; CHANGE_HEAD_BYTES];
+            head[..8].copy_from_slice(&id.revision.to_le_bytes());
+            head[8..12].copy_from_slice(&number.to_le_bytes());
+            head[12..20].copy_from_slice(&lease.to_le_bytes());
+            head[20..].copy_from_slice(&record_head(&change.key, record));
+            piece.extend_from_slice(&head);
+            piece.extend_from_slice(change.key.as_bytes());
             let Some(Stored { value, .. }) = record else { continue };
             let fits = put_prefix(piece, value);
             if fits < value.len() {
@@ -213,7 +235,7 @@ impl SnapshotEncoder {
     }
 }
 
-fn put_header(out: &mut Vec<u8>, store: &Store, ownership_length: usize, extras_length: usize) {
+fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, extras_length: usize) {
     out.put_u8(VERSION);
     out.put_u64_le(store.revision);
     out.put_u64_le(store.key_count());
@@ -225,26 +247,25 @@ fn put_header(out: &mut Vec<u8>, store: &Store, ownership_length: usize, extras_
     out.put_u32_le(extras_length as u32);
 }
 
-/// The leases, answers and moves; empty if there are none.
-fn extras_bytes(store: &Store) -> Vec<u8> {
-    let Store { leases, answers, moves, .. } = store;
-    let mut bytes = Vec::new();
-    if *leases != Leases::default() || *answers != Answers::default() || *moves != Moves::default()
-    {
-        // bincode encodes this tuple like the fields of `Extras`.
-        codec::encode(&(leases.to_stored(), answers.to_stored(), moves), &mut bytes);
+/// Appends the leases, answers and moves; nothing if there are none.
+fn put_extras(out: &mut Vec<u8>, Store { leases, answers, moves, .. }: &Store) {
+    if answers.oldest().is_some() || leases.were_used() || *moves != Moves::default() {
+        // bincode encodes the fields of `Extras` one after the other.
+        codec::encode(&leases.to_stored(), out);
+        answers.encode(out);
+        codec::encode(moves, out);
     }
-    bytes
 }
 
-/// The ownership of the cluster as JSON; empty without a shard map.
-fn ownership_bytes(store: &Store) -> Vec<u8> {
-    store.ownership().map(|ownership| ownership.to_json().into_bytes()).unwrap_or_default()
+/// Appends the ownership of the cluster as JSON; nothing without a shard map.
+fn put_ownership(out: &mut Vec<u8>, store: &Store) {
+    if let Some(ownership) = store.ownership() {
+        out.extend_from_slice(ownership.to_json().as_bytes());
+    }
 }
 
-/// Writes a record without its value. `stored` is `None` if the key does not exist.
-fn put_record_head(out: &mut Vec<u8>, key: &Key, stored: Option<&Stored>) {
-    // Built on the stack, so that the capacity of `out` is checked once and not for each field.
+/// Encodes a record without its key and value. `stored` is `None` if the key does not exist.
+fn record_head(key: &Key, stored: Option<&Stored>) -> [u8; RECORD_HEAD_BYTES] {
     let mut head = [0; RECORD_HEAD_BYTES];
     if let Some(stored) = stored {
         let numbers = [stored.create_revision, stored.mod_revision, stored.version, stored.lease];
@@ -252,14 +273,13 @@ fn put_record_head(out: &mut Vec<u8>, key: &Key, stored: Option<&Stored>) {
         head[32..36].copy_from_slice(&(stored.value.len() as u32).to_le_bytes());
     }
     head[36..].copy_from_slice(&(key.as_bytes().len() as u16).to_le_bytes());
-    out.put_slice(&head);
-    out.put_slice(key.as_bytes());
+    head
 }
 
 /// Copies as much of `value` into the piece as fits. Returns the number of bytes copied.
 fn put_prefix(piece: &mut Vec<u8>, value: &[u8]) -> usize {
     let fits = value.len().min(PIECE_BYTES - piece.len());
-    piece.put_slice(&value[..fits]);
+    piece.extend_from_slice(&value[..fits]);
     fits
 }
 
@@ -271,6 +291,21 @@ pub(crate) fn digest(store: &Store) -> u64 {
         hasher.write(&piece);
     }
     hasher.finish()
+}
+
+/// A digest of everything in a store but the contents of its history and of its answers.
+pub(crate) fn partial_digest(store: &Store) -> u64 {
+    let Store { map, revision, bytes, history, leases, answers: _, ownership: _, moves } = store;
+    let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
+    let sizes = (store.history_size(), store.answers_size());
+    codec::encode(&(revision, history.first(), sizes, leases.to_stored(), moves), &mut out);
+    put_ownership(&mut out, store);
+    for (key, stored) in map {
+        out.extend_from_slice(&record_head(key, Some(stored)));
+        out.extend_from_slice(key.as_bytes());
+        out.extend_from_slice(&stored.value);
+    }
+    XxHash64::oneshot(0, &out)
 }
 
 /// Builds a store from the pieces of a snapshot, which may be cut anywhere. A field that lies

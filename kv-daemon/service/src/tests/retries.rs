@@ -7,12 +7,12 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
 
 use super::call::ms;
-use super::snapshot::{pieces, restore};
+use super::snapshot::{at, pieces, restore};
 use super::*;
 use crate::request::LeaseAction;
 use crate::store::LogCommand;
 use crate::store::answers::{KeepValues, encode_with_retry_key};
-use crate::store::command::Operation;
+use crate::store::command::{Keys, Operation};
 use crate::store::shared::SharedStore;
 
 /// Adds the retry key `key` to a put or delete.
@@ -134,4 +134,44 @@ fn a_failed_condition_keeps_no_value() {
         assert!(!first.succeeded);
         assert_ne!(store.apply(at(index), &command), Reply::RetryKeyReused);
     }
+}
+
+/// Small answers are kept in encoded form and large ones are not. The largest one here does not fit
+/// into one piece of the snapshot.
+#[test]
+fn answers_of_any_size_survive_a_snapshot() {
+    let mut store = SharedStore::new();
+    let mut kept = Vec::new();
+    for (index, size) in (1..).step_by(2).zip([0, 100, 10_000, 1 << 20]) {
+        store.apply(at(index), &encoded(&put("a", &"v".repeat(size))));
+        let then = vec![Operation::Get(bytes("a")), Operation::Delete(Keys::One(bytes("a")))];
+        let command = Command { then, ..Command::default() }.encode();
+        let command = encode_with_retry_key(&bytes(&size.to_string()), &command, KeepValues::Yes);
+        kept.push((store.apply(at(index + 1), &command), command));
+    }
+    let mut restored = SharedStore::new();
+    restore(&mut restored, &pieces(store.snapshot())).unwrap();
+    assert_eq!(restored.view(), store.view());
+    for (reply, command) in &kept {
+        assert_eq!(store.apply(at(100), command), *reply);
+        assert_eq!(restored.apply(at(100), command), *reply);
+    }
+}
+
+#[test]
+fn a_retry_does_not_copy_a_large_value() {
+    let mut store = SharedStore::new();
+    store.apply(at(1), &encoded(&put("a", &"v".repeat(10_000))));
+    let then = vec![Operation::Get(bytes("a")), Operation::Delete(Keys::One(bytes("a")))];
+    let command = Command { then, ..Command::default() }.encode();
+    let command = encode_with_retry_key(&bytes("x"), &command, KeepValues::Yes);
+    let [first, second] = [2, 3].map(|index| match store.apply(at(index), &command) {
+        Reply::Transaction(mut result) => result.operations.remove(0),
+        other => panic!("{other:?}"),
+    });
+    let (OperationResult::Got(Some(first)), OperationResult::Got(Some(second))) = (first, second)
+    else {
+        panic!("both answers have the record");
+    };
+    assert_eq!(first.value.as_ptr(), second.value.as_ptr());
 }

@@ -132,9 +132,13 @@ impl Command {
             reader.varint("number of operations")?,
             reader.varint("number of operations")?,
         ];
-        // The counts may be corrupt, so reserve room for only one operation, the common case.
-        let mut command =
-            Command { then: Vec::with_capacity(then.min(1) as usize), ..Command::default() };
+        // The counts may be corrupt, so reserve room for only a few items.
+        let room = |count: u64| count.min(4) as usize;
+        let mut command = Command {
+            compares: Vec::with_capacity(room(compares)),
+            then: Vec::with_capacity(room(then)),
+            otherwise: Vec::with_capacity(room(otherwise)),
+        };
         for _ in 0..compares {
             command.compares.push(Compare::decode(reader)?);
         }

@@ -274,7 +274,7 @@ impl PieceReader<'_> {
                 return position;
             }
             if is_moving {
-                self.piece.answers.push((at.1.clone(), answered.clone()));
+                self.piece.answers.push((at.1.clone(), answered));
             }
             *answer = Some(at.clone());
         }

@@ -89,13 +89,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
 
     /// The entry with the lowest key. Unlike an iterator, this needs no allocation.
     pub fn first(&self) -> Option<(&K, &V)> {
-        let mut node = &self.root;
-        loop {
-            match node {
-                Node::Inner(inner) => node = &inner.children[0],
-                Node::Leaf(entries) => return entries.first().map(|(key, value)| (key, value)),
-            }
-        }
+        self.root.first_leaf().first().map(|(key, value)| (key, value))
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &K> {

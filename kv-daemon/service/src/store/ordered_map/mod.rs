@@ -98,7 +98,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
             match node {
                 Node::Leaf(entries) => {
                     let at = find(entries, key).ok()?;
-                    return Some(&mut Arc::make_mut(entries)[at].1);
+                    return Some(&mut unshare(entries)[at].1);
                 }
                 Node::Inner(inner) => {
                     let at = inner.child_of(key);
@@ -118,7 +118,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
             && !entries.is_full()
             && entries.last().is_some_and(|(last, _)| *last < key)
         {
-            Arc::make_mut(entries).push((key, value));
+            unshare(entries).push((key, value));
             self.len += 1;
         } else {
             self.insert(key, value);
@@ -139,7 +139,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         loop {
             match node {
                 Node::Leaf(entries) => {
-                    let entries = Arc::make_mut(entries);
+                    let entries = unshare(entries);
                     match find(entries, &key) {
                         Ok(at) => return Some(mem::replace(&mut entries[at].1, value)),
                         Err(at) => entries.insert(at, (key, value)),
@@ -204,7 +204,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
                     // For ascending keys, the full leaf stays full and the new one starts empty.
                     (key.clone(), Node::default())
                 } else {
-                    let right: Leaf<_, _, _> = Arc::make_mut(entries).drain(WIDTH / 2..).collect();
+                    let right: Leaf<_, _, _> = unshare(entries).drain(WIDTH / 2..).collect();
                     (right[0].0.clone(), Node::Leaf(Arc::new(right)))
                 }
             }
@@ -228,7 +228,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
         let (left, right) = self.children[left..].split_at_mut(1);
         match (&mut left[0], &mut right[0]) {
             (Node::Leaf(left), Node::Leaf(right)) => {
-                let (left, right) = (Arc::make_mut(left), Arc::make_mut(right));
+                let (left, right) = (unshare(left), unshare(right));
                 balance_lists(left, right);
                 *separator = right[0].0.clone();
             }
@@ -259,6 +259,25 @@ impl<K, V, const WIDTH: usize> Node<K, V, WIDTH> {
             Node::Inner(inner) => inner.children.len(),
         }
     }
+
+    fn first_leaf(&self) -> &[(K, V)] {
+        match self {
+            Node::Leaf(entries) => entries,
+            Node::Inner(inner) => inner.children[0].first_leaf(),
+        }
+    }
+}
+
+/// Like `Arc::make_mut`, but copies only the used part of a shared leaf, and only once.
+fn unshare<T: Clone, const WIDTH: usize>(
+    leaf: &mut Arc<ArrayVec<T, WIDTH>>,
+) -> &mut ArrayVec<T, WIDTH> {
+    if 1 < Arc::strong_count(leaf) {
+        let shared = mem::take(leaf);
+        let copy = Arc::get_mut(leaf).expect("a new leaf is not shared");
+        copy.extend(shared.iter().cloned());
+    }
+    Arc::get_mut(leaf).expect("only the owner of the map can share its nodes")
 }
 
 /// Moves items between two consecutive lists until both are equally long.
@@ -300,7 +319,7 @@ fn search<T>(items: &[T], order: impl Fn(&T) -> Ordering) -> Result<usize, usize
 
 impl<K, V, const WIDTH: usize> Default for Node<K, V, WIDTH> {
     fn default() -> Self {
-        Node::Leaf(Arc::new(ArrayVec::new()))
+        Node::Leaf(Arc::default())
     }
 }
 

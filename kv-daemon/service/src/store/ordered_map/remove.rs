@@ -4,7 +4,7 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use super::{Inner, Node, OrderedMap, find};
+use super::{Inner, Node, OrderedMap, find, unshare};
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     /// Removes a key. Returns its value.
@@ -16,13 +16,36 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         self.get(key)?;
         let value = self.root.remove(key);
         self.len -= 1;
-        // Only the root can be left with a single child.
+        self.collapse_root();
+        Some(value)
+    }
+
+    /// Removes entries from the front for as long as `is_removed` returns true. It is called in
+    /// order, and at most once for each entry. This is much faster than removing keys one by one.
+    pub fn remove_first_while(&mut self, mut is_removed: impl FnMut(&K, &V) -> bool) {
+        loop {
+            let entries = self.root.first_leaf();
+            let count = entries.iter().take_while(|(key, value)| is_removed(key, value)).count();
+            if count == 0 {
+                return;
+            }
+            let is_whole_leaf = count == entries.len();
+            self.root.remove_first(count);
+            self.len -= count;
+            self.collapse_root();
+            if !is_whole_leaf {
+                return;
+            }
+        }
+    }
+
+    /// Replaces a root that has a single child by that child. No other node can be left with one.
+    fn collapse_root(&mut self) {
         if let Node::Inner(inner) = &self.root
             && let [only] = inner.children.as_slice()
         {
             self.root = only.clone();
         }
-        Some(value)
     }
 }
 
@@ -35,7 +58,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
         match self {
             Node::Leaf(entries) => {
                 let at = find(entries, key).expect("the caller checked that the key exists");
-                Arc::make_mut(entries).remove(at).1
+                unshare(entries).remove(at).1
             }
             Node::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
@@ -46,6 +69,24 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
                 }
                 value
             }
+        }
+    }
+
+    /// Removes the first `count` entries of the first leaf, which has at least that many.
+    fn remove_first(&mut self, count: usize) {
+        let inner = match self {
+            Node::Leaf(entries) => return drop(unshare(entries).drain(..count)),
+            Node::Inner(inner) => Arc::make_mut(inner),
+        };
+        if matches!(&inner.children[0], Node::Leaf(entries) if entries.len() == count) {
+            // Unlinking the leaf copies no entries, even if a view shares it.
+            inner.children.remove(0);
+            inner.separators.remove(0);
+            return;
+        }
+        inner.children[0].remove_first(count);
+        if inner.children[0].width() < const { width_min(WIDTH) } {
+            inner.refill(0);
         }
     }
 }
@@ -63,7 +104,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
         let right = self.children.remove(left + 1);
         match (&mut self.children[left], right) {
             (Node::Leaf(left), Node::Leaf(right)) => {
-                Arc::make_mut(left).extend(Arc::unwrap_or_clone(right));
+                unshare(left).extend(Arc::unwrap_or_clone(right));
             }
             (Node::Inner(left), Node::Inner(right)) => {
                 let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));

@@ -20,6 +20,7 @@ enum Step {
     Remove(u16),
     /// Removes consecutive keys, which empties whole nodes.
     RemoveRun(u16, u16),
+    RemoveBelow(u16),
     AppendRun(u16),
     View,
 }
@@ -30,6 +31,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => (key.clone(), any::<u32>()).prop_map(|(key, value)| Step::Insert(key, value)),
         1 => (key.clone(), any::<u32>()).prop_map(|(key, value)| Step::Change(key, value)),
         3 => key.clone().prop_map(Step::Remove),
+        1 => key.clone().prop_map(Step::RemoveBelow),
         1 => (key, 0..60_u16).prop_map(|(key, count)| Step::RemoveRun(key, count)),
         1 => (0..60_u16).prop_map(Step::AppendRun),
         1 => Just(Step::View),
@@ -60,6 +62,16 @@ proptest! {
                 Step::RemoveRun(from, count) => for key in from..from + count {
                     prop_assert_eq!(tree.remove(&key), model.remove(&key));
                 },
+                Step::RemoveBelow(end) => {
+                    let mut visited = Vec::new();
+                    tree.remove_first_while(|key, _| {
+                        visited.push(*key);
+                        *key < end
+                    });
+                    let count = model.range(..end).count();
+                    prop_assert!(visited.iter().eq(model.keys().take(count + 1)));
+                    model = model.split_off(&end);
+                }
                 Step::AppendRun(count) => {
                     let last = model.last_key_value().map_or(0, |(last, _)| *last);
                     for key in (last..last.saturating_add(count)).map(|key| key + 1) {
