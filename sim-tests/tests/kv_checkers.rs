@@ -115,7 +115,7 @@ fn the_order_of_the_log_makes_the_search_short() {
             operations_per_transaction: None,
         };
         let history = linearizable_history(&mut Rng::new(seed), shape);
-        let order = white_box::check(&history).expect("A accepts the history");
+        let order = white_box::check(&history).expect("A accepts the history").order;
         let stats = black_box::check(&history, &order, black_box::STEPS_MAX).expect("B agrees");
         assert!(stats.steps <= 2 * stats.operations, "seed {seed}: {stats:?}");
     }

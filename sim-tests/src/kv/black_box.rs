@@ -8,7 +8,6 @@
 //! to checker A (`white_box.rs`), which replays the log: leases, lists, transactions with lists,
 //! and reads that may be stale.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -55,7 +54,8 @@ pub fn check(
     try_first: &[OpId],
     steps_max: u64,
 ) -> Result<SearchStats, Inconsistency> {
-    let positions: BTreeMap<OpId, u64> = try_first.iter().copied().zip(0..).collect();
+    let mut positions = vec![None; history.operations().len()];
+    (0..).zip(try_first).for_each(|(position, id)| positions[id.0 as usize] = Some(position));
     let mut stats = SearchStats::default();
     for group in groups(history) {
         let SearchInput { model, calls } = group.search_input(&positions)?;
@@ -70,18 +70,23 @@ pub fn check(
 /// The inputs of all searches of [`check`], so that tests can pass them to another search
 /// algorithm.
 pub fn search_inputs(history: &History) -> Result<Vec<SearchInput>, Inconsistency> {
-    groups(history).iter().map(|group| group.search_input(&BTreeMap::new())).collect()
+    groups(history).iter().map(|group| group.search_input(&[])).collect()
 }
 
 /// A set of connected keys, and all operations on them in the order in which they began. Two keys
 /// are connected if one operation uses both.
 struct Group<'a> {
-    /// The index by which the model refers to each key.
-    keys: BTreeMap<Bytes, usize>,
+    /// The keys, sorted. The model refers to each key by its index in this list.
+    keys: Vec<KeyId>,
+    /// The name of one of the keys, for messages.
+    name: Bytes,
     operations: Vec<GroupMember<'a>>,
     /// See [`StoreModel::keys_move`].
     keys_move: bool,
 }
+
+/// Stands for a key: its index among [all keys](all_keys) of the history.
+type KeyId = usize;
 
 /// An operation that takes part in the search.
 struct GroupMember<'a> {
@@ -92,16 +97,16 @@ struct GroupMember<'a> {
 /// What an operation does.
 enum Action {
     /// Reads a key.
-    Get(Bytes),
+    Get(KeyId),
     /// A transaction, or a put or delete expressed as a transaction.
-    Write { compares: Vec<(Bytes, Test)>, then: Vec<Change>, otherwise: Vec<Change> },
+    Write { compares: Vec<(KeyId, Test)>, then: Vec<Change>, otherwise: Vec<Change> },
 }
 
 /// A step of a transaction.
 enum Change {
-    Put { key: Bytes, value: Bytes },
-    Delete(Vec<Bytes>),
-    Get(Bytes),
+    Put { key: KeyId, value: Bytes },
+    Delete(Vec<KeyId>),
+    Get(KeyId),
 }
 
 /// The groups of a history, in the order in which their first operations began.
@@ -123,48 +128,72 @@ fn groups(history: &History) -> Vec<Group<'_>> {
         let Some(action) = Action::of(&operation.request, &all_keys) else { continue };
         members.push(GroupMember { operation, action });
     }
-    let keys: Vec<Vec<Bytes>> = members.iter().map(|member| member.action.keys()).collect();
+    let numbers = group_numbers(all_keys.len(), members.iter().map(|it| it.action.keys()));
 
     let mut groups: Vec<Group<'_>> = Vec::new();
-    let numbers = group_numbers(&keys);
-    for ((member, keys), group) in members.into_iter().zip(keys).zip(numbers) {
+    for (member, group) in members.into_iter().zip(numbers) {
         if group == groups.len() {
-            let keys_move = history.has_several_clusters();
-            groups.push(Group { keys: BTreeMap::new(), operations: Vec::new(), keys_move });
+            let name = member.action.keys().next().map(|key| all_keys[key].clone());
+            let (name, keys_move) = (name.unwrap_or_default(), history.has_several_clusters());
+            groups.push(Group { keys: Vec::new(), name, operations: Vec::new(), keys_move });
         }
         let group = &mut groups[group];
-        for key in keys {
-            let next = group.keys.len();
-            group.keys.entry(key).or_insert(next);
+        for key in member.action.keys() {
+            if let Err(at) = group.keys.binary_search(&key) {
+                group.keys.insert(at, key);
+            }
         }
         group.operations.push(member);
     }
     groups
 }
 
-/// All keys that occur in the requests of a history.
-fn all_keys(history: &History) -> BTreeSet<Bytes> {
+/// All keys that the requests of a history name, sorted.
+fn all_keys(history: &History) -> Vec<Bytes> {
     let mut keys = BTreeSet::new();
-    for operation in history.operations() {
-        keys.extend(operation.request.key().cloned());
-        if let Some(action) = Action::of(&operation.request, &BTreeSet::new()) {
-            keys.extend(action.keys());
+    let mut add = |key: &Bytes| {
+        if !keys.contains(key) {
+            keys.insert(key.clone());
+        }
+    };
+    for Operation { request, .. } in history.operations() {
+        let Request::Transaction { command, .. } = request else {
+            request.key().map(&mut add);
+            continue;
+        };
+        let Command { compares, then, otherwise } = Command::decode(command).unwrap_or_default();
+        for compare in &compares {
+            if let Keys::One(key) = &compare.keys {
+                add(key);
+            }
+        }
+        for operation in then.iter().chain(&otherwise) {
+            use command::Operation::{Delete, Get, Put};
+            if let Put { key, .. } | Get(key) | Delete(Keys::One(key)) = operation {
+                add(key);
+            }
         }
     }
-    keys
+    Vec::from_iter(keys)
+}
+
+fn key_id(all_keys: &[Bytes], key: &Bytes) -> KeyId {
+    all_keys.binary_search(key).expect("`all_keys` has every key that a request names")
 }
 
 impl Action {
     /// Returns `None` for a request that is left to checker A. `all_keys` lists every key that can
     /// exist, and is used to expand a range into single keys.
-    fn of(request: &Request, all_keys: &BTreeSet<Bytes>) -> Option<Action> {
+    fn of(request: &Request, all_keys: &[Bytes]) -> Option<Action> {
         let (key, condition, change) = match request {
-            Request::Get { key, .. } => return Some(Action::Get(key.clone())),
+            Request::Get { key, .. } => return Some(Action::Get(key_id(all_keys, key))),
             Request::Put { key, value, condition } => {
-                (key, condition, Change::Put { key: key.clone(), value: value.clone() })
+                let key = key_id(all_keys, key);
+                (key, condition, Change::Put { key, value: value.clone() })
             }
             Request::Delete { key, condition } => {
-                (key, condition, Change::Delete(vec![key.clone()]))
+                let key = key_id(all_keys, key);
+                (key, condition, Change::Delete(vec![key]))
             }
             Request::Transaction { command, .. } => {
                 return Action::of_transaction(&Command::decode(command).ok()?, all_keys);
@@ -175,11 +204,12 @@ impl Action {
             | Request::Shard(_)
             | Request::Compact { .. } => return None,
         };
-        let compares = compares(condition).into_iter().map(|test| (key.clone(), test)).collect();
+        let compares = compares(condition).into_iter().map(|test| (key, test)).collect();
         Some(Action::Write { compares, then: vec![change], otherwise: Vec::new() })
     }
 
-    fn of_transaction(command: &Command, all_keys: &BTreeSet<Bytes>) -> Option<Action> {
+    fn of_transaction(command: &Command, all_keys: &[Bytes]) -> Option<Action> {
+        let id = |key: &Bytes| key_id(all_keys, key);
         let compare = |compare: &command::Compare| {
             let Keys::One(key) = &compare.keys else { return None };
             let test = match &compare.test {
@@ -190,18 +220,18 @@ impl Action {
                 }
                 _ => return None,
             };
-            Some((key.clone(), test))
+            Some((id(key), test))
         };
         let change = |operation: &command::Operation| match operation {
             command::Operation::Put { key, value } => {
-                Some(Change::Put { key: key.clone(), value: value.clone() })
+                Some(Change::Put { key: id(key), value: value.clone() })
             }
-            command::Operation::Delete(Keys::One(key)) => Some(Change::Delete(vec![key.clone()])),
+            command::Operation::Delete(Keys::One(key)) => Some(Change::Delete(vec![id(key)])),
             command::Operation::Delete(Keys::Range(range)) => {
-                let keys = all_keys.iter().filter(|key| range.contains(key));
-                Some(Change::Delete(keys.cloned().collect()))
+                let keys = (0..all_keys.len()).filter(|key| range.contains(&all_keys[*key]));
+                Some(Change::Delete(keys.collect()))
             }
-            command::Operation::Get(key) => Some(Change::Get(key.clone())),
+            command::Operation::Get(key) => Some(Change::Get(id(key))),
             command::Operation::List(_)
             | command::Operation::Expire { .. }
             | command::Operation::Query(_)
@@ -216,26 +246,26 @@ impl Action {
     }
 
     /// The keys that this action reads or writes.
-    fn keys(&self) -> Vec<Bytes> {
-        let Action::Write { compares, then, otherwise } = self else {
-            let Action::Get(key) = self else { unreachable!("an action is a write or a get") };
-            return vec![key.clone()];
+    fn keys(&self) -> impl Iterator<Item = KeyId> {
+        let (read, compares, then, otherwise): (_, &[_], &[_], &[_]) = match self {
+            Action::Get(key) => (Some(key), &[], &[], &[]),
+            Action::Write { compares, then, otherwise } => (None, compares, then, otherwise),
         };
-        let mut keys: Vec<Bytes> = compares.iter().map(|(key, _)| key.clone()).collect();
-        for change in then.iter().chain(otherwise) {
-            match change {
-                Change::Put { key, .. } | Change::Get(key) => keys.push(key.clone()),
-                Change::Delete(all) => keys.extend(all.iter().cloned()),
-            }
-        }
-        keys
+        let of_changes = then.iter().chain(otherwise).flat_map(|change| match change {
+            Change::Put { key, .. } | Change::Get(key) => std::slice::from_ref(key),
+            Change::Delete(keys) => keys,
+        });
+        read.into_iter().chain(compares.iter().map(|(key, _)| key)).chain(of_changes).copied()
     }
 }
 
 /// Gives each set of keys the number of its group. Sets that share a key are in one group, and so
 /// are sets that are connected only through other sets. Groups are numbered in the order of their
-/// first sets.
-fn group_numbers<K: Ord>(sets: &[Vec<K>]) -> Vec<usize> {
+/// first sets. All keys are below `key_count`.
+fn group_numbers(
+    key_count: usize,
+    sets: impl ExactSizeIterator<Item = impl Iterator<Item = KeyId>>,
+) -> Vec<usize> {
     /// The root of the union-find tree that contains the set with index `at`.
     fn root(parents: &mut [usize], mut at: usize) -> usize {
         while parents[at] != at {
@@ -245,32 +275,32 @@ fn group_numbers<K: Ord>(sets: &[Vec<K>]) -> Vec<usize> {
         at
     }
     let mut parents: Vec<usize> = (0..sets.len()).collect();
-    let mut owners: BTreeMap<&K, usize> = BTreeMap::new();
-    for (at, keys) in sets.iter().enumerate() {
+    let mut first_sets = vec![None; key_count];
+    for (at, keys) in sets.enumerate() {
         for key in keys {
-            match owners.entry(key) {
-                Entry::Vacant(entry) => {
-                    entry.insert(at);
-                }
-                Entry::Occupied(entry) => {
-                    let (one, other) = (root(&mut parents, at), root(&mut parents, *entry.get()));
-                    parents[one.max(other)] = one.min(other);
-                }
-            }
+            let first_set = *first_sets[key].get_or_insert(at);
+            let (one, other) = (root(&mut parents, at), root(&mut parents, first_set));
+            parents[one.max(other)] = one.min(other);
         }
     }
     let mut numbers: BTreeMap<usize, usize> = BTreeMap::new();
+    let count = parents.len();
     let mut number = |at| {
         let next = numbers.len();
         *numbers.entry(root(&mut parents, at)).or_insert(next)
     };
-    (0..sets.len()).map(&mut number).collect()
+    (0..count).map(&mut number).collect()
 }
 
 impl Group<'_> {
-    /// Converts the group's operations to the input of the search. Operations listed in `positions`
-    /// are tried in that order.
-    fn search_input(&self, positions: &BTreeMap<OpId, u64>) -> Result<SearchInput, Inconsistency> {
+    /// The index by which the model refers to a key.
+    fn index_of(&self, key: KeyId) -> usize {
+        self.keys.binary_search(&key).expect("a group has the keys of its operations")
+    }
+
+    /// Converts the group's operations to the input of the search. `positions` is indexed by
+    /// operation id. Operations that have a position are tried in that order.
+    fn search_input(&self, positions: &[Option<u64>]) -> Result<SearchInput, Inconsistency> {
         let read_values = ReadValues::of(self);
         let call = |member: &GroupMember<'_>| {
             let (operation, op) = (member.operation, self.model_op(member, &read_values)?);
@@ -287,7 +317,7 @@ impl Group<'_> {
                     None => (None, hint_without_end(&op)),
                 },
             };
-            let hint = positions.get(&operation.id).copied().unwrap_or(hint);
+            let hint = positions.get(operation.id.0 as usize).copied().flatten().unwrap_or(hint);
             Ok(Call { op, begin, end, hint })
         };
         let calls = self.operations.iter().map(call).collect::<Result<_, _>>()?;
@@ -298,7 +328,7 @@ impl Group<'_> {
     fn model_op(
         &self,
         member: &GroupMember<'_>,
-        read_values: &ReadValues,
+        read_values: &ReadValues<'_>,
     ) -> Result<Op, Inconsistency> {
         let GroupMember { operation, action } = member;
         let answer = operation.answered().map(|(answer, _)| answer);
@@ -307,8 +337,8 @@ impl Group<'_> {
                 let Some(Answer::Got { record, revision }) = answer else {
                     return Err(wrong_kind_of_answer(operation));
                 };
-                let saw = record.as_ref().map(|record| read_values.read_record(key, record));
-                return Ok(Op::Get { key: self.keys[key], saw, revision: *revision });
+                let saw = record.as_ref().map(|record| read_values.read_record(*key, record));
+                return Ok(Op::Get { key: self.index_of(*key), saw, revision: *revision });
             }
             Action::Write { compares, then, otherwise } => (compares, then, otherwise),
         };
@@ -341,13 +371,15 @@ impl Group<'_> {
             (_, Some(_)) => return Err(wrong_kind_of_answer(operation)),
         };
         let compare =
-            |(key, test): &(Bytes, Test)| Compare { key: self.keys[key], test: test.clone() };
+            |(key, test): &(KeyId, Test)| Compare { key: self.index_of(*key), test: test.clone() };
         let step = |change: &Change| match change {
             Change::Put { key, value } => {
-                Step::Put { key: self.keys[key], value: read_values.number(key, value) }
+                Step::Put { key: self.index_of(*key), value: read_values.number(*key, value) }
             }
-            Change::Delete(keys) => Step::Delete(keys.iter().map(|key| self.keys[key]).collect()),
-            Change::Get(key) => Step::Get(self.keys[key]),
+            Change::Delete(keys) => {
+                Step::Delete(keys.iter().map(|key| self.index_of(*key)).collect())
+            }
+            Change::Get(key) => Step::Get(self.index_of(*key)),
         };
         Ok(Op::Write {
             compares: compares.iter().map(compare).collect(),
@@ -358,15 +390,15 @@ impl Group<'_> {
     }
 
     fn check_result(&self, result: &SearchResult) -> Result<(), Inconsistency> {
-        let key = self.keys.keys().next().map(|key| format!("{key:?}")).unwrap_or_default();
         let reason = match result.verdict {
             Verdict::Linearizable => return Ok(()),
             Verdict::NotLinearizable => "no order explains the answers".to_owned(),
             Verdict::StepLimit => format!("the search gave up after {} steps", result.steps),
         };
         let what = format!(
-            "key {key}: {reason}; the longest partial order has {} of {} operations, and none \
+            "key {:?}: {reason}; the longest partial order has {} of {} operations, and none \
              of these can come next",
+            self.name,
             result.order.len(),
             self.operations.len(),
         );
@@ -380,7 +412,7 @@ impl Group<'_> {
 fn results(
     changes: &[Change],
     results: &[request::OperationResult],
-    read_values: &ReadValues,
+    read_values: &ReadValues<'_>,
 ) -> Option<Vec<OperationResult>> {
     let result = |(change, result): (&Change, &request::OperationResult)| match (change, result) {
         (Change::Put { .. }, request::OperationResult::Put { created, version }) => {
@@ -390,7 +422,7 @@ fn results(
             Some(OperationResult::Deleted(*deleted))
         }
         (Change::Get(key), request::OperationResult::Got(record)) => {
-            let saw = record.as_ref().map(|record| read_values.read_record(key, record));
+            let saw = record.as_ref().map(|record| read_values.read_record(*key, record));
             Some(OperationResult::Got(saw))
         }
         _ => None,
@@ -401,11 +433,9 @@ fn results(
 
 /// The values that the reads of one group returned.
 #[derive(Default)]
-struct ReadValues {
+struct ReadValues<'a> {
     /// Indexed by key and value.
-    seen: BTreeMap<(Bytes, Bytes), ReadValue>,
-    /// For each pair of key and value: how many writes put that value under that key.
-    writers: BTreeMap<(Bytes, Bytes), u32>,
+    seen: BTreeMap<(KeyId, &'a [u8]), ReadValue>,
 }
 
 /// A value that a read returned.
@@ -417,16 +447,18 @@ struct ReadValue {
     revision: u64,
     /// The earliest end of a read that returned the value.
     end: u64,
+    /// How many writes put this value under this key.
+    writers: u32,
 }
 
-impl ReadValues {
-    fn of(group: &Group<'_>) -> ReadValues {
+impl<'a> ReadValues<'a> {
+    fn of(group: &'a Group<'_>) -> ReadValues<'a> {
         let mut read_values = ReadValues::default();
         for GroupMember { operation, action } in &group.operations {
             let answered = operation.answered().map(|(answer, _)| answer);
             match (action, answered, operation.end) {
                 (Action::Get(key), Some(Answer::Got { record: Some(record), .. }), Some(end)) => {
-                    read_values.add(key, record, end.order);
+                    read_values.add(*key, record, end.order);
                 }
                 (
                     Action::Write { then, otherwise, .. },
@@ -438,36 +470,38 @@ impl ReadValues {
                         if let (Change::Get(key), request::OperationResult::Got(Some(record))) =
                             (change, result)
                         {
-                            read_values.add(key, record, end.order);
+                            read_values.add(*key, record, end.order);
                         }
                     }
                 }
                 _ => {}
             }
-            if let Action::Write { then, otherwise, .. } = action {
-                for change in then.iter().chain(otherwise) {
-                    if let Change::Put { key, value } = change {
-                        let writers = &mut read_values.writers;
-                        *writers.entry((key.clone(), value.clone())).or_default() += 1;
-                    }
+        }
+        for GroupMember { action, .. } in &group.operations {
+            let Action::Write { then, otherwise, .. } = action else { continue };
+            for change in then.iter().chain(otherwise) {
+                if let Change::Put { key, value } = change
+                    && let Some(seen) = read_values.seen.get_mut(&(*key, &value[..]))
+                {
+                    seen.writers += 1;
                 }
             }
         }
         read_values
     }
 
-    fn add(&mut self, key: &Bytes, record: &Record, end: u64) {
+    fn add(&mut self, key: KeyId, record: &'a Record, end: u64) {
         let number = Value(self.seen.len() as u32 + 1);
-        let now = ReadValue { number, revision: record.mod_revision, end };
-        let seen = self.seen.entry((key.clone(), record.value.clone())).or_insert(now);
+        let now = ReadValue { number, revision: record.mod_revision, end, writers: 0 };
+        let seen = self.seen.entry((key, &record.value)).or_insert(now);
         seen.end = seen.end.min(end);
     }
 
-    fn number(&self, key: &Bytes, value: &Bytes) -> Value {
-        self.seen.get(&(key.clone(), value.clone())).map_or(Value::UNSEEN, |seen| seen.number)
+    fn number(&self, key: KeyId, value: &[u8]) -> Value {
+        self.seen.get(&(key, value)).map_or(Value::UNSEEN, |seen| seen.number)
     }
 
-    fn read_record(&self, key: &Bytes, record: &Record) -> ReadRecord {
+    fn read_record(&self, key: KeyId, record: &Record) -> ReadRecord {
         ReadRecord {
             value: self.number(key, &record.value),
             created: record.create_revision,
@@ -485,10 +519,8 @@ impl ReadValues {
         }
         let proof = |change: &Change| {
             let Change::Put { key, value } = change else { return None };
-            let written = (key.clone(), value.clone());
-            let seen = self.seen.get(&written)?;
-            let is_only_writer = self.writers.get(&written) == Some(&1);
-            (is_only_writer && member.operation.begin.order < seen.end).then_some(*seen)
+            let seen = *self.seen.get(&(*key, &value[..]))?;
+            (seen.writers == 1 && member.operation.begin.order < seen.end).then_some(seen)
         };
         then.iter().filter_map(proof).min_by_key(|seen| seen.end)
     }
@@ -532,7 +564,9 @@ mod tests {
     #[test]
     fn keys_are_one_group_when_a_chain_of_operations_connects_them() {
         let sets = [vec![1], vec![2], vec![3, 4], vec![2, 3], vec![5], vec![4], vec![1]];
-        assert_eq!(group_numbers(&sets), [0, 1, 1, 1, 2, 1, 0]);
-        assert!(group_numbers::<u8>(&[]).is_empty());
+        let numbers =
+            |sets: &[Vec<usize>]| group_numbers(6, sets.iter().map(|it| it.iter().copied()));
+        assert_eq!(numbers(&sets), [0, 1, 1, 1, 2, 1, 0]);
+        assert!(numbers(&[]).is_empty());
     }
 }

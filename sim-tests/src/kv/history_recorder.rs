@@ -84,10 +84,11 @@ impl Observer<Kv> for HistoryRecorder {
                 }
             }
             TraceEvent::End => {
-                check_all(&self.history).map_err(|all| self.violation(Rule::Linearizable, &all))?;
-                let expected = white_box::events(&self.history, view.plan().clusters);
-                let watched = expected.and_then(|expected| self.watches.check(&expected));
-                watched.map_err(|it| self.violation(Rule::I24, &[it]))?;
+                let replay = check_all(&self.history);
+                let replay = replay.map_err(|all| self.violation(Rule::Linearizable, &all))?;
+                self.watches
+                    .check(&replay.events)
+                    .map_err(|it| self.violation(Rule::I24, &[it]))?;
             }
             _ => {}
         }

@@ -55,18 +55,18 @@ pub struct Inconsistency {
 }
 
 /// Runs all checkers, even after one has failed: if checkers A and B disagree, the bug may be in a
-/// checker. Returns statistics about the searches of checker B.
+/// checker. Returns what checker A has found in the logs.
 ///
 /// # Errors
 ///
 /// One error for each checker that failed.
-pub fn check_all(history: &History) -> Result<black_box::SearchStats, Vec<Inconsistency>> {
+pub fn check_all(history: &History) -> Result<white_box::Replay, Vec<Inconsistency>> {
     let replayed = white_box::check(history);
-    let try_first = replayed.as_deref().unwrap_or_default();
+    let try_first = replayed.as_ref().map_or(&[][..], |replay| &replay.order);
     let searched = black_box::check(history, try_first, black_box::STEPS_MAX);
     let values = values::check(history);
     match (replayed, searched, values) {
-        (Ok(_), Ok(searched), Ok(())) => Ok(searched),
+        (Ok(replay), Ok(_), Ok(())) => Ok(replay),
         (replayed, searched, values) => {
             Err([replayed.err(), searched.err(), values.err()].into_iter().flatten().collect())
         }

@@ -237,6 +237,10 @@ fn step_in_one_store(state: &State, op: &Op, next: &mut Vec<State>) {
     match op {
         Op::Get { key, saw, revision } => next.extend(get(state, *key, *saw, *revision)),
         Op::Write { compares, then, otherwise, reply } => match reply {
+            // Most writes have no condition.
+            Reply::Succeeded { revision, done } if compares.is_empty() => {
+                next.extend(apply_steps(state.clone(), then, Some(*revision), Some(done)));
+            }
             Reply::Succeeded { revision, done } => {
                 let states = states_where_all_hold(state, compares);
                 let after = |it: State| apply_steps(it, then, Some(*revision), Some(done));

@@ -4,30 +4,31 @@
 //! put must have begun before the read ended, and must not have been refused. This also holds for
 //! reads that may be stale. The order of operations is not checked here.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use kv_service::request::{Answer, ListShape, Listed, OperationResult, Request};
 use kv_service::store::command::{self, Command};
+use twox_hash::XxHash64;
 
 use super::Inconsistency;
 use super::history::{History, Operation};
 
 /// Finds the first read that returned a value that no put can have written.
 pub fn check(history: &History) -> Result<(), Inconsistency> {
-    // By key and value: when the first put that may have taken effect began.
-    let mut written: BTreeMap<(Bytes, Bytes), u64> = BTreeMap::new();
+    // The puts that may have taken effect, sorted by a hash of their values.
+    let mut puts = Vec::new();
+    let hash = |value: &Bytes| XxHash64::oneshot(0, value);
     for operation in history.operations().iter().filter(|it| may_be_read(it)) {
-        for value in written_values(&operation.request) {
-            written.entry(value).or_insert(operation.begin.order);
+        for (key, value) in written_values(&operation.request) {
+            puts.push((hash(&value), key, value, operation.begin.order));
         }
     }
+    puts.sort_unstable_by_key(|(hash, ..)| *hash);
     for operation in history.operations() {
-        for read in read_values(operation) {
-            let begin = written.get(&read).copied();
-            let is_written = begin.zip(operation.end).is_some_and(|(begin, end)| begin < end.order);
-            if !is_written {
-                let (key, value) = read;
+        for (key, value) in read_values(operation) {
+            let (wanted, end) = (hash(&value), operation.end.map_or(0, |end| end.order));
+            let later = puts[puts.partition_point(|(hash, ..)| *hash < wanted)..].iter();
+            let mut with_hash = later.take_while(|(hash, ..)| *hash == wanted);
+            if !with_hash.any(|(_, k, v, begin)| (k, v) == (&key, &value) && *begin < end) {
                 let what =
                     format!("{value:?} was read from key {key:?}, but no valid put wrote it");
                 let checker = "I16 (values)";

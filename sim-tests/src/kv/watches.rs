@@ -9,6 +9,8 @@
 //! A watch of a single slot follows the slot from cluster to cluster, and has to return the changes
 //! made in each cluster. A watch of several slots returns the changes in the first cluster.
 
+use std::collections::BTreeMap;
+
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
@@ -89,19 +91,18 @@ impl Watches {
     }
 
     /// Compares all events with the correct ones. `changes` has the events of each cluster.
-    pub fn check(&self, changes: &[Vec<Event>]) -> Result<(), Inconsistency> {
+    pub fn check(&self, changes: &BTreeMap<Cluster, Vec<Event>>) -> Result<(), Inconsistency> {
         for OpenWatch { watch, parts, .. } in &self.watches {
-            let clusters =
-                if routing_key(watch.range()).is_some() { changes } else { &changes[..1] };
-            let mut expected: Vec<&Event> = clusters.iter().flatten().collect();
+            let follows_slot = routing_key(watch.range()).is_some();
+            let clusters = changes.iter().filter(|(it, _)| follows_slot || **it == Cluster(0));
+            let mut expected: Vec<&Event> = clusters.flat_map(|(_, events)| events).collect();
+            expected.retain(|event| watch.range().contains(&event.key));
             // A slot's revisions keep rising when it moves, so sorting by id gives the true order.
             expected.sort_by_key(|event| event.id);
             let ends = parts.iter().skip(1).map(|next| next.previous_end).chain([watch.next()]);
             for (Part { from, events, .. }, end) in parts.iter().zip(ends) {
-                let is_included = |event: &&Event| {
-                    *from <= event.id && event.id < end && watch.range().contains(&event.key)
-                };
-                let correct: Vec<&Event> = expected.iter().copied().filter(is_included).collect();
+                let later = &expected[expected.partition_point(|event| event.id < *from)..];
+                let correct = &later[..later.partition_point(|event| event.id < end)];
                 if events.iter().ne(correct.iter().copied()) {
                     let what = format!(
                         "a watch of {:?} from {from} to {end} returned {events:?}, \

@@ -36,13 +36,22 @@ use crate::plan::Cluster;
 
 const NAME: &str = "A (white box)";
 
-/// Replays the logs of all clusters and compares every answer. Returns the operations in the order
-/// in which they took effect, without unanswered writes that changed nothing.
+/// What happened according to the logs.
+#[derive(Debug)]
+pub struct Replay {
+    /// The operations in the order in which they took effect, without unanswered writes that
+    /// changed nothing.
+    pub order: Vec<OpId>,
+    /// For each cluster: all changes of its keys.
+    pub events: BTreeMap<Cluster, Vec<Event>>,
+}
+
+/// Replays the logs of all clusters and compares every answer.
 ///
 /// # Errors
 ///
 /// The first answer that does not follow from the logs.
-pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
+pub fn check(history: &History) -> Result<Replay, Inconsistency> {
     history.operations().iter().try_for_each(check_order)?;
     let mut origins = EntryOrigins::of(history)?;
     let mut reads = reads_by_index(history);
@@ -80,7 +89,7 @@ pub fn check(history: &History) -> Result<Vec<OpId>, Inconsistency> {
         order.push(read.id);
     }
     origins.check_all_found()?;
-    Ok(order)
+    Ok(Replay { order, events: references.into_events() })
 }
 
 /// Checks that an operation took effect after everything that was answered before it began. For a
@@ -116,19 +125,6 @@ pub fn check_order(operation: &Operation) -> Result<(), Inconsistency> {
         return Err(inconsistency(what, operation));
     }
     Ok(())
-}
-
-/// For each of the first `clusters` clusters: the changes of all its keys, as its log says.
-///
-/// # Errors
-///
-/// A lease that ended too early, or a command that cannot be decoded. [`check`] finds these too.
-pub(super) fn events(history: &History, clusters: u8) -> Result<Vec<Vec<Event>>, Inconsistency> {
-    let mut references = References::default();
-    for entry in history.log() {
-        references.apply(entry, &decode(entry)?)?;
-    }
-    Ok((0..clusters).map(|number| references.of(Cluster(number)).events().to_vec()).collect())
 }
 
 fn decode(entry: &LoggedCommand) -> Result<LogCommand, Inconsistency> {
@@ -272,6 +268,9 @@ impl<'a> EntryOrigins<'a> {
                 return Err(Inconsistency { checker: NAME, what, operations });
             }
             let has_effect = operation.answered().is_some() || operation.may_take_effect();
+            if !operation.may_take_effect() && operation.request.retry_key().is_none() {
+                continue;
+            }
             match content_of_request(&operation.request) {
                 Some(content @ WriteContent::Once(..)) if has_effect => {
                     repeatable.insert(content, operation);

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use carp::moves::MoveId;
 use carp::slots::slot_hash;
 use carp::{ShardMap, Slot};
-use kv_service::request::{Answer, Record};
+use kv_service::request::{Answer, Event, Record};
 use kv_service::store::LogCommand;
 use raft_core::types::Time;
 
@@ -44,7 +44,6 @@ pub(in crate::kv) enum Effect {
 }
 
 /// The slots of one cluster.
-#[derive(Clone)]
 pub(super) struct Slots {
     map: Arc<ShardMap>,
     /// Whether the map has other members.
@@ -72,6 +71,11 @@ struct MovedData {
 impl References {
     pub fn of(&mut self, cluster: Cluster) -> &mut Reference {
         self.clusters.entry(cluster).or_default()
+    }
+
+    /// For each cluster: all changes of its keys.
+    pub fn into_events(self) -> BTreeMap<Cluster, Vec<Event>> {
+        self.clusters.into_iter().map(|(cluster, store)| (cluster, store.events)).collect()
     }
 
     /// Applies an entry. Fails if the entry ends a lease too early, or would split a lease's keys

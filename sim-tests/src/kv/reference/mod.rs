@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Event, EventId, Expiry, LeaseAction, LeaseInfo, ListQuery, ListShape, Listed,
     OperationResult, Record, Request, TransactionResult,
@@ -23,7 +24,6 @@ use super::Inconsistency;
 use super::history::{self, LoggedCommand};
 
 /// The state of a cluster after an entry of its log.
-#[derive(Clone)]
 pub(super) struct Reference {
     records: BTreeMap<Bytes, Record>,
     revision: u64,
@@ -68,11 +68,6 @@ impl Default for Reference {
 }
 
 impl Reference {
-    /// All changes of keys in this cluster.
-    pub fn events(&self) -> &[Event] {
-        &self.events
-    }
-
     /// Applies an entry. Returns the answer if the entry comes from a client and is carried out.
     /// Fails if the entry ends a lease too early.
     fn apply(
@@ -222,8 +217,7 @@ impl Reference {
             let result = match operation {
                 Operation::Put { key, value } => self.put(key, value, next),
                 Operation::Delete(keys) => {
-                    let keys: Vec<Bytes> =
-                        self.records.keys().filter(|key| contains(keys, key)).cloned().collect();
+                    let keys: Vec<Bytes> = self.records_of(keys).map(|it| it.0.clone()).collect();
                     keys.iter().for_each(|key| self.delete(key, next));
                     OperationResult::Deleted { deleted: keys.len() as u64 }
                 }
@@ -335,7 +329,7 @@ impl Reference {
                 }
             }
         };
-        let mut keys = self.records.keys().filter(|key| contains(&compare.keys, key)).peekable();
+        let mut keys = self.records_of(&compare.keys).map(|(key, _)| key).peekable();
         match keys.peek() {
             None => test(None),
             Some(_) => keys.all(|key| test(Some(key))),
@@ -361,7 +355,11 @@ impl Reference {
                 if !self.accepts(&LogCommand::Transaction(command.clone(), 0), false) {
                     return None;
                 }
-                self.clone().execute(&command, Time::default())
+                // The command runs on a copy, so that it has no effect even if it writes.
+                let Reference { records, leases, .. } = self;
+                let (records, leases, events) = (records.clone(), leases.clone(), Vec::new());
+                let mut copy = Reference { records, leases, slots: None, events, ..*self };
+                copy.execute(&command, Time::default())
             }
             Request::Lease { action: LeaseAction::List { after }, .. } => {
                 let ids: BTreeSet<u64> = self.leases.values().map(|lease| lease.id).collect();
@@ -404,14 +402,12 @@ impl Reference {
         let mut listed =
             Listed { shape: query.shape, revision: self.revision, ..Listed::default() };
         let mut bytes = 0;
-        let mut records: Vec<_> = self.records.iter().collect();
+        let range = Keys::Range(query.range.clone());
+        let mut records: Vec<_> = self.records_of(&range).collect();
         if query.reverse {
             records.reverse();
         }
         for (key, record) in records {
-            if !contains(&Keys::Range(query.range.clone()), key) {
-                continue;
-            }
             // A count includes all pages.
             if query.shape == ListShape::Count {
                 listed.count += 1;
@@ -438,11 +434,13 @@ impl Reference {
         }
         listed
     }
-}
 
-fn contains(keys: &Keys, key: &Bytes) -> bool {
-    match keys {
-        Keys::One(one) => one == key,
-        Keys::Range(range) => range.start <= *key && (range.end.is_empty() || *key < range.end),
+    /// The records of those of these keys that exist, in order.
+    fn records_of<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
+        let (Keys::One(first) | Keys::Range(KeyRange { start: first, .. })) = keys;
+        self.records.range::<Bytes, _>(first..).take_while(move |(key, _)| match keys {
+            Keys::One(one) => one == *key,
+            Keys::Range(range) => range.end.is_empty() || **key < range.end,
+        })
     }
 }
