@@ -25,6 +25,10 @@ use sim_tests::plan::{Plan, Shrunk, generate, shrink};
 use sim_tests::rules::Violation;
 use sim_tests::run;
 
+/// A run makes millions of small allocations; see `docs/decisions/allocator.md`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Runs the whole system in a deterministic simulation, once for each seed.
 #[derive(Parser)]
 #[command(name = "sim", group = ArgGroup::new("one run").args(["seed", "plan"]))]

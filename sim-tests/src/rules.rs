@@ -119,7 +119,13 @@ pub type CheckResult = Result<(), Violation>;
 
 /// Reports `rule` as broken unless `holds`. `what` describes what was observed instead.
 pub(crate) fn ensure(holds: bool, rule: Rule, what: impl FnOnce() -> String) -> CheckResult {
-    if holds { Ok(()) } else { Err(Violation { rule, what: what() }) }
+    /// Keeps the code that formats the description out of the code of the check.
+    #[cold]
+    #[inline(never)]
+    fn broken(rule: Rule, what: impl FnOnce() -> String) -> CheckResult {
+        Err(Violation { rule, what: what() })
+    }
+    if holds { Ok(()) } else { broken(rule, what) }
 }
 
 /// The rule that a check has found broken.

@@ -2,10 +2,8 @@
 
 use crate::app::App;
 use crate::app::simple::SimpleApp;
-use crate::checkers::invariants::Invariants;
 use crate::observers::Observer;
 use crate::observers::html::Page;
-use crate::observers::mark_detector::MarkDetector;
 use crate::observers::summary::RunSummary;
 use crate::observers::transcript::Transcript;
 use crate::plan::Plan;
@@ -13,7 +11,8 @@ use crate::world::World;
 
 /// An application with checkers of its own.
 pub trait Checked: App {
-    /// Observers that check the answers to clients.
+    /// Observers that check the answers to clients. They must not rely on the events about
+    /// messages, steps and log writes; see [`Observer`].
     fn checkers() -> Vec<Box<dyn Observer<Self>>> {
         Vec::new()
     }
@@ -50,13 +49,10 @@ pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String)
     (summary, html)
 }
 
-/// A world with all observers that check rules or collect coverage marks (rare situations that some
-/// run must reach).
+/// A world that also has the checkers of the application.
 fn world<A: Checked>(plan: Plan) -> World<A> {
     let mut world = World::new(plan);
-    world.add_observer(Box::new(Invariants::default()));
     A::checkers().into_iter().for_each(|checker| world.add_observer(checker));
-    world.add_observer(Box::new(MarkDetector::default()));
     world
 }
 

@@ -3,6 +3,7 @@
 //! that proposed it.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft_core::state_machine::{Malformed, Restore, SnapshotSource, StateMachine};
@@ -43,7 +44,7 @@ pub struct ObservedState<A: App> {
     inner: A::State,
     /// Digest of all replies since the last restore.
     replies_digest: u64,
-    events: RefCell<Vec<StateEvent>>,
+    events: RefCell<VecDeque<StateEvent>>,
 }
 
 /// Something that happened to a state machine.
@@ -80,9 +81,9 @@ impl<A: App> ObservedState<A> {
         &self.inner
     }
 
-    /// Moves everything that happened since the last call into `events`, in order.
-    pub fn take_events(&self, events: &mut Vec<StateEvent>) {
-        events.append(&mut self.events.borrow_mut());
+    /// Removes the oldest event.
+    pub fn take_event(&self) -> Option<StateEvent> {
+        self.events.borrow_mut().pop_front()
     }
 }
 
@@ -104,9 +105,9 @@ impl<A: App> StateMachine for ObservedState<A> {
         let state_digest = is_due.then(|| StateDigest::at::<A>(at.index, &self.inner));
         let (command, replies_digest) = (command.clone(), self.replies_digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
-        self.events.get_mut().push(applied);
+        self.events.get_mut().push_back(applied);
         if is_due && let Err(what) = A::validate(&self.inner) {
-            self.events.get_mut().push(StateEvent::Invalid { at, what });
+            self.events.get_mut().push_back(StateEvent::Invalid { at, what });
         }
         reply
     }
@@ -121,7 +122,7 @@ impl<A: App> StateMachine for ObservedState<A> {
         if ends {
             self.replies_digest = 0;
             let state_digest = StateDigest::whole::<A>(&self.inner);
-            self.events.get_mut().push(StateEvent::Restored { state_digest });
+            self.events.get_mut().push_back(StateEvent::Restored { state_digest });
         }
         Ok(())
     }

@@ -61,6 +61,7 @@ struct MachineState {
 }
 
 impl<A: App> Observer<A> for MarkDetector {
+    #[inline(always)]
     fn observe(&mut self, _: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult {
         match event {
             TraceEvent::On(machine, event) => self.observe_machine(*machine, event, view),
@@ -87,6 +88,7 @@ impl<A: App> Observer<A> for MarkDetector {
 }
 
 impl MarkDetector {
+    #[inline(always)]
     fn observe_machine<A: App>(
         &mut self,
         machine: Machine,

@@ -1,4 +1,4 @@
-//! Observers of a run. Whenever something happens in the simulation, every [`Observer`] is called
+//! Observers of a run. Whenever something happens in the simulation, an [`Observer`] is called
 //! immediately with a `TraceEvent`, and may read the state of all machines through a [`View`].
 //!
 //! Observers never modify the simulated system. The observers in this module write the transcript
@@ -25,7 +25,8 @@ use crate::rules::CheckResult;
 use marks::Marks;
 use trace::TraceEvent;
 
-/// Receives everything that happens in a run.
+/// Receives what happens in a run. An observer that was added to a world gets the events about
+/// messages, steps and log writes only if the run is traced.
 pub trait Observer<A: App> {
     /// Handles an event that happens at time `now`. An error ends the run.
     ///

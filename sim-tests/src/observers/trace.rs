@@ -163,6 +163,23 @@ pub enum Exit {
     NewerFormat(String),
 }
 
+impl<A: App> TraceEvent<'_, A> {
+    /// Whether this is one of the very frequent events about messages, steps and log writes. Unless
+    /// a run is traced, only the rules of Raft and the coverage marks see them.
+    #[inline(always)]
+    pub fn is_replication_detail(&self) -> bool {
+        use MachineEvent::{Delivered, Persisted, Received, Sent, Stepped, WriteIssued};
+        match self {
+            TraceEvent::InFlight { .. } => true,
+            TraceEvent::On(_, event) => matches!(
+                event,
+                Delivered { .. } | Received | Stepped | Sent(_) | WriteIssued(_) | Persisted(_)
+            ),
+            _ => false,
+        }
+    }
+}
+
 impl Exit {
     /// The reason to exit after this error.
     pub fn because(error: &StorageError) -> Exit {

@@ -235,7 +235,8 @@ impl Plan {
 
     /// The cluster to which the node of this machine belongs.
     pub fn cluster_of(&self, machine: Machine) -> Cluster {
-        Cluster(machine.0 / self.cluster_size())
+        // Most plans have one cluster, and a division is slow.
+        Cluster(if self.clusters == 1 { 0 } else { machine.0 / self.cluster_size() })
     }
 
     /// The machines of a cluster: its initial voters, then its initial learners, then its spares.

@@ -1,7 +1,5 @@
 //! The hash of a run. Two runs with the same hash had the same events and frames.
 
-use twox_hash::XxHash64;
-
 /// A 128-bit hash, kept as two 64-bit halves. Every call of `add` changes both halves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunHash {
@@ -15,9 +13,10 @@ impl RunHash {
         self.b = (self.b.rotate_left(17) ^ y).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ x;
     }
 
-    /// Adds the bytes of a message.
-    pub(super) fn add_bytes(&mut self, bytes: &[u8]) {
-        self.add(XxHash64::oneshot(0, bytes), bytes.len() as u64);
+    /// Adds an encoded message. It begins with its length and a checksum of all its other bytes.
+    pub(super) fn add_frame(&mut self, frame: &[u8]) {
+        let prefix = frame.first_chunk().expect("a frame has a length and a checksum");
+        self.add(u64::from_le_bytes(*prefix), 0);
     }
 
     pub(super) fn value(self) -> u128 {

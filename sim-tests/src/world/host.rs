@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
 use std::time::Duration;
 
-use raft_core::bootstrap::{Bootstrap, BootstrapDecision, NodeState};
+use raft_core::bootstrap::{Bootstrap, BootstrapDecision};
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
 use raft_core::log_writer::{LogWriter, PieceReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::{OpenError, store_decision};
-use raft_core::replica::{Input, PieceRequest, Replica};
-use raft_core::state_machine::SnapshotSource;
+use raft_core::replica::{Input, PieceRequest, Replica, Work};
+use raft_core::state_machine::{SnapshotSource, StateMachine};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
@@ -38,6 +38,9 @@ use crate::disk::MachineDisk;
 use crate::observers::trace::CopyId;
 use crate::plan::{FileKind, Machine, PeerListError};
 use crate::rng::Rng;
+
+/// The work that a replica of this application asks for.
+pub(super) type AppWork<A> = Work<<<A as App>::State as StateMachine>::Reply>;
 
 /// A machine: a disk, a clock, and the process that runs there, if one does.
 pub(super) struct Host<A: App> {
@@ -194,10 +197,10 @@ pub(super) struct RunningNode<A: App> {
 #[derive(Default)]
 pub(super) struct Inbox {
     /// Results of the node's own storage jobs.
-    pub(super) completions: Vec<Input>,
-    pub(super) messages: Vec<(CopyId, Machine, Message)>,
+    pub(super) completions: VecDeque<Input>,
+    pub(super) messages: VecDeque<(CopyId, Machine, Message)>,
     /// Proposals, reads and requests of operators.
-    pub(super) requests: Vec<Input>,
+    pub(super) requests: VecDeque<Input>,
 }
 
 /// The thread that writes the log.
@@ -286,9 +289,8 @@ impl LastingFaults {
 impl FormingProcess {
     /// Updates `candidate_cluster` from the current state of `bootstrap`.
     pub(super) fn update_candidate_cluster(&mut self, now: Time) {
-        if let NodeState::Fresh { digest } = self.bootstrap.hello().state
-            && digest != self.candidate_cluster.id
-        {
+        let digest = self.bootstrap.digest();
+        if digest != self.candidate_cluster.id {
             self.candidate_cluster = CandidateCluster { id: digest, since: now };
         }
     }

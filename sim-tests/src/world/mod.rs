@@ -29,15 +29,17 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::node::form;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::{ClusterId, NodeId, Time};
 
-use crate::app::observed::StateEvent;
 use crate::app::{App, OpId, whole_digest};
+use crate::checkers::invariants::Invariants;
 use crate::disk::MachineDisk;
 use crate::observers::Observer;
+use crate::observers::mark_detector::MarkDetector;
 use crate::observers::marks::Marks;
 use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{CopyId, MachineEvent, TraceEvent};
@@ -48,7 +50,7 @@ use call::{ActiveCall, CallId};
 use client::Client;
 use events::{Calm, Recovery};
 use hash::RunHash;
-use host::{Host, StartFlags};
+use host::{AppWork, Host, StartFlags};
 use memberships::Memberships;
 use network::Network;
 use node_config::{fresh_id, machine_of_node, storage_options};
@@ -59,7 +61,7 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
-    /// Whether replicas describe each of their decisions in the trace.
+    /// Whether replicas describe each of their decisions, and all observers see all events.
     traced: bool,
     now: Time,
     queue: Queue,
@@ -67,7 +69,7 @@ pub struct World<A: App> {
     network: Network,
     clients: Vec<Client<A>>,
     /// The requests that nodes are working on.
-    calls: BTreeMap<CallId, ActiveCall<A>>,
+    calls: BTreeMap<CallId, Box<ActiveCall<A>>>,
     /// The background tasks of leaders and operators, such as moving slots. They are keyed by the
     /// id of their current step.
     tasks: BTreeMap<CallId, ActiveTask<A>>,
@@ -98,8 +100,12 @@ pub struct World<A: App> {
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
     rng: Rng,
-    /// A buffer that `report_applied` reuses to save allocations. It is empty between calls.
-    state_events: Vec<StateEvent>,
+    /// Buffers that are used again, to save allocations.
+    spare_work: Option<Box<AppWork<A>>>,
+    spare_frames: Vec<BytesMut>,
+    /// The observers that every run has. They see each event before the others do.
+    invariants: Invariants<A>,
+    mark_detector: MarkDetector,
     observers: Vec<Box<dyn Observer<A>>>,
     violation: Option<Violation>,
     counts: Counts,
@@ -172,7 +178,10 @@ impl<A: App> World<A> {
             calm: plan.clusters().map(|_| None).collect(),
             phase: Phase::Faults,
             rng: stream("world", 0),
-            state_events: Vec::new(),
+            spare_work: None,
+            spare_frames: Vec::new(),
+            invariants: Invariants::new(&plan),
+            mark_detector: MarkDetector::default(),
             observers: Vec::new(),
             violation: None,
             counts: Counts::default(),
@@ -201,6 +210,7 @@ impl<A: App> World<A> {
             let what = format!("panicked: {}", panic_message(&*panic));
             self.violation = Some(Violation { rule: Rule::I20, what });
         }
+        self.marks.join(Observer::<A>::marks(&self.mark_detector));
         self.observers.iter().for_each(|observer| self.marks.join(observer.marks()));
         self.counts.elections = self.progress.iter().map(|it| it.elections).sum();
         self.counts.committed = self.progress.iter().map(|it| it.committed).sum();
@@ -380,21 +390,33 @@ impl<A: App> World<A> {
         self.queue.push(at, Event::Process { machine, incarnation, what });
     }
 
+    /// Shows an event to all observers. This function and the first steps of the built-in observers
+    /// are inlined, so that only the code for this kind of event remains at each call.
+    #[inline(always)]
     fn emit(&mut self, event: TraceEvent<'_, A>) {
         let view = WorldView { plan: &self.plan, hosts: &self.hosts };
-        for observer in &mut self.observers {
-            if let Err(violation) = observer.observe(self.now, &event, &view) {
+        let mut record = |result| {
+            if let Err(violation) = result {
                 self.violation.get_or_insert(violation);
+            }
+        };
+        record(self.invariants.observe(self.now, &event, &view));
+        record(self.mark_detector.observe(self.now, &event, &view));
+        if self.traced || !event.is_replication_detail() {
+            for observer in &mut self.observers {
+                record(observer.observe(self.now, &event, &view));
             }
         }
     }
 
+    #[inline(always)]
     fn emit_on(&mut self, machine: Machine, event: MachineEvent<'_>) {
         self.emit(TraceEvent::On(machine, event));
     }
 
     /// Ends the run because the world itself, rather than an observer, found a broken rule. Only
     /// the first violation of a run is kept.
+    #[cold]
     fn break_rule(&mut self, rule: Rule, what: String) {
         self.violation.get_or_insert(Violation { rule, what });
     }

@@ -12,6 +12,8 @@ use crate::app::{App, OpId};
 use crate::observers::trace::CopyId;
 use crate::plan::Machine;
 
+/// Most packets are frames. The large fields of the others are boxed, so that packets are cheap to
+/// move.
 pub(super) enum Packet<A: App> {
     /// An encoded message between replicas. `copy` tells the copies of a duplicated message apart.
     Frame { copy: CopyId, from: Machine, to: Machine, sent: Time, frame: BytesMut },
@@ -23,7 +25,7 @@ pub(super) enum Packet<A: App> {
         to: Machine,
         incarnation: u32,
         purpose: HelloPurpose,
-        answer: Result<Hello, String>,
+        answer: Box<Result<Hello, String>>,
     },
     /// The node on machine `from`, which has no cluster, asks to be added to the receiver's
     /// cluster.
@@ -39,9 +41,9 @@ pub(super) enum Packet<A: App> {
     /// The answer to an `AdmissionRequest` that could not be forwarded to a leader.
     NotAdmitted { to: Machine, incarnation: u32 },
     /// A client's request.
-    Request { client: u8, op: OpId, to: Machine, request: A::Request, timeout: Duration },
+    Request { client: u8, op: OpId, to: Machine, request: Box<A::Request>, timeout: Duration },
     /// The response to a client.
-    Response { client: u8, op: OpId, response: Response<A> },
+    Response { client: u8, op: OpId, response: Box<Response<A>> },
     /// A request that a node forwards to another node.
     Forward {
         call: CallId,
@@ -49,13 +51,13 @@ pub(super) enum Packet<A: App> {
         to: Machine,
         /// The leader that must serve the request, or `None` if any node on machine `to` may.
         node: Option<NodeId>,
-        request: A::Request,
+        request: Box<A::Request>,
         /// How many times the request has been forwarded, including this time.
         hops: u8,
         timeout: Duration,
     },
     /// The response to a `Forward`.
-    ForwardResponse { call: CallId, response: Response<A> },
+    ForwardResponse { call: CallId, response: Box<Response<A>> },
     /// Machine `to` notices that the process of `node`, on `down_machine`, has ended.
     PeerDown { to: Machine, down_machine: Machine, node: NodeId },
 }

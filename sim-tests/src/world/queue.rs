@@ -1,8 +1,8 @@
 //! The event queue: ordered by virtual time, then by a random tie-break, then by the order of
 //! scheduling.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::cmp::Reverse;
+use std::time::Duration;
 
 use raft_core::types::Time;
 
@@ -108,54 +108,56 @@ impl Event {
     }
 }
 
-/// The events are kept in three collections, so that the heap with the most traffic stays small.
+/// An event that is due within this time is expected to be among the next few.
+const SOON: Duration = Duration::from_millis(10);
+
+/// The events are kept in three lists, each sorted so that its earliest event is last. The list
+/// with the most traffic is very short, so this is faster than a heap.
 pub(super) struct Queue {
-    /// The events of nodes and of the network.
-    heap: BinaryHeap<Scheduled>,
-    /// The timeouts of requests. There are hundreds, because each stays until its time has come.
-    timeouts: BinaryHeap<Scheduled>,
-    /// The thousands of events of the plan, sorted so that the earliest is last.
+    /// The events that were due [`SOON`] when they were scheduled: most packets and disk calls.
+    soon: Vec<Scheduled>,
+    /// The other events. There are hundreds, because each timeout stays until its time has come.
+    later: Vec<Scheduled>,
+    /// The thousands of events of the plan.
     planned: Vec<Scheduled>,
+    /// The time of the last event that was taken.
+    now: Time,
     sequence: u32,
     tie_breaks: Rng,
 }
 
-/// An event with its place in the order of all events. The earlier event compares as greater,
-/// because `BinaryHeap` returns its greatest element first.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// An event with its place in the order of all events.
+#[derive(Clone, Copy)]
 struct Scheduled {
     /// From the highest bits to the lowest: time (64 bits), tie-break (32), sequence number (32).
     order: u128,
     event: Event,
 }
 
-impl Ord for Scheduled {
-    fn cmp(&self, other: &Scheduled) -> Ordering {
-        other.order.cmp(&self.order)
-    }
-}
-
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Scheduled) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
 impl Queue {
     pub(super) fn new(tie_breaks: Rng) -> Queue {
-        let (heap, timeouts) = (BinaryHeap::new(), BinaryHeap::new());
-        Queue { heap, timeouts, planned: Vec::new(), sequence: 0, tie_breaks }
+        let [soon, later, planned] = Default::default();
+        Queue { soon, later, planned, now: Time(0), sequence: 0, tie_breaks }
     }
 
     /// Schedules an event. An event at [`Time::NEVER`] is dropped.
     pub(super) fn push(&mut self, at: Time, event: Event) {
-        if at < Time::NEVER {
-            let scheduled = self.schedule(at, event);
-            match event {
-                Event::ClientTimeout(..) | Event::CallTimeout(_) => self.timeouts.push(scheduled),
-                _ => self.heap.push(scheduled),
-            }
+        if at == Time::NEVER {
+            return;
         }
+        let new = self.schedule(at, event);
+        if self.now + SOON < at {
+            let index = self.later.partition_point(|it| new.order < it.order);
+            return self.later.insert(index, new);
+        }
+        // One step of an insertion sort.
+        self.soon.push(new);
+        let mut index = self.soon.len() - 1;
+        while 0 < index && self.soon[index - 1].order < new.order {
+            self.soon[index] = self.soon[index - 1];
+            index -= 1;
+        }
+        self.soon[index] = new;
     }
 
     /// Schedules the faults or client operations of the plan. Called before the run begins.
@@ -164,18 +166,15 @@ impl Queue {
             let scheduled = self.schedule(at, event);
             self.planned.push(scheduled);
         }
-        self.planned.sort_unstable();
+        self.planned.sort_by_key(|it| Reverse(it.order));
     }
 
     pub(super) fn pop(&mut self) -> Option<(Time, Event)> {
-        // `a < b` means that `b` comes first; see `Scheduled`.
-        let heap = if self.heap.peek() < self.timeouts.peek() {
-            &mut self.timeouts
-        } else {
-            &mut self.heap
-        };
-        let next = if self.planned.last() < heap.peek() { heap.pop() } else { self.planned.pop() };
-        next.map(|next| (Time((next.order >> 64) as u64), next.event))
+        let lists = [&mut self.soon, &mut self.later, &mut self.planned];
+        let list = lists.into_iter().min_by_key(|it| it.last().map_or(u128::MAX, |it| it.order))?;
+        let next = list.pop()?;
+        self.now = Time((next.order >> 64) as u64);
+        Some((self.now, next.event))
     }
 
     fn schedule(&mut self, at: Time, event: Event) -> Scheduled {

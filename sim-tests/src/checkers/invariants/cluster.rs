@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use raft_core::consensus::event::RoleName;
 use raft_core::consensus::{Raft, invariants};
-use raft_core::membership::Membership;
 use raft_core::message::{AppendResult, Body, Message};
 use raft_core::node::InboxLimits;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term, Time};
@@ -183,6 +182,7 @@ impl<A: App> Default for ClusterRules<A> {
 }
 
 impl<A: App> ClusterRules<A> {
+    #[inline(always)]
     pub(super) fn observe(
         &mut self,
         now: Time,
@@ -252,6 +252,10 @@ impl<A: App> ClusterRules<A> {
                     replica.pending().0,
                 )?;
                 self.after_step(now, machine, replica.raft(), view)?;
+                self.steps += 1;
+                if !self.steps.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
+                    return Ok(());
+                }
                 self.check_bounds(now, machine, replica.raft(), view)
             }
             (MachineEvent::WriteIssued(write), Some(replica)) => {
@@ -522,7 +526,7 @@ impl<A: App> ClusterRules<A> {
     ) -> CheckResult {
         let node = self.nodes[machine];
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
-        let disk = self.disks.entry(node).or_default();
+        let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
         disk.note_install(raft);
         // After a pause, a leader may compact its log before it reads the replies that queued up.
         // So only replies that had arrived by the previous step count as contact with a follower.
@@ -540,7 +544,7 @@ impl<A: App> ClusterRules<A> {
         // The core's own rules. They panic with a description; the panic is reported as I20.
         invariants::check(raft);
         invariants::check_change(&process.core_state, raft);
-        process.core_state = invariants::CoreState::of(raft);
+        process.core_state.update(raft);
 
         let log = raft.log();
         if now.role == RoleName::Leader {
@@ -548,9 +552,9 @@ impl<A: App> ClusterRules<A> {
             // Check that compaction keeps the entries that followers need, with two exceptions. A
             // node may have removed such entries before it was elected. And a leader that hears
             // from nobody does not know what its followers need.
-            let settings = view.plan().settings_of(machine);
-            let has_contact = time < answered + settings.election_timeout_min / 4;
-            if before.role == RoleName::Leader && before.start < now.start && has_contact {
+            let has_contact = || time < answered + view.plan().settings.election_timeout_min / 4;
+            if before.role == RoleName::Leader && before.start < now.start && has_contact() {
+                let settings = view.plan().settings_of(machine);
                 snapshots::check_kept_log(
                     machine,
                     raft,
@@ -577,8 +581,7 @@ impl<A: App> ClusterRules<A> {
             // A leader that has committed a membership may append the next one in the same step.
             let is_new = before.last.index < log.membership_position().index;
             let previous = Some(log.previous_membership()).filter(|it| is_new && !it.is_empty());
-            let memberships: Vec<&Membership> =
-                [log.membership()].into_iter().chain(previous).collect();
+            let memberships = [log.membership(), previous.unwrap_or(log.membership())];
             ledger.commit(node, from, &now, &memberships, term_at, holds)?;
         }
         Ok(())
@@ -593,10 +596,6 @@ impl<A: App> ClusterRules<A> {
         raft: &Raft,
         view: &dyn View<A>,
     ) -> CheckResult {
-        self.steps += 1;
-        if !self.steps.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
-            return Ok(());
-        }
         let check = |quantity, value, limit| process::check_bound(machine, quantity, value, limit);
         let settings = &view.plan().settings_of(machine);
         // Allow a full inbox of messages, plus the same number of requests and of writes.

@@ -7,7 +7,6 @@
 //! equal too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::Hasher;
 
 use raft_core::membership::Membership;
 use raft_core::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
@@ -186,7 +185,7 @@ impl Ledger {
         })?;
         // Count the quorum without the core's code, which is under test and may be wrong.
         let has_quorum = |membership: &&Membership| {
-            voter_sets(membership).into_iter().all(|voters| {
+            voter_sets(membership).all(|voters| {
                 voters.len() / 2 < voters.iter().filter(|member| holds(**member, at)).count()
             })
         };
@@ -268,27 +267,23 @@ impl LogPositions {
 /// more than the size of the union of `a` and `b`. It is enough if this holds for one old set and
 /// one new set.
 fn quorums_overlap(old: &Membership, new: &Membership) -> bool {
-    voter_sets(old).into_iter().any(|a| {
-        voter_sets(new)
-            .into_iter()
-            .any(|b| a.union(b).count() < (a.len() / 2 + 1) + (b.len() / 2 + 1))
+    voter_sets(old).any(|a| {
+        voter_sets(new).any(|b| a.union(b).count() < (a.len() / 2 + 1) + (b.len() / 2 + 1))
     })
 }
 
 /// The sets of voters in which a quorum needs a majority: two during a joint change, otherwise one.
-fn voter_sets(membership: &Membership) -> Vec<&BTreeSet<NodeId>> {
+fn voter_sets(membership: &Membership) -> impl Iterator<Item = &BTreeSet<NodeId>> {
     let sets = [membership.voters(), membership.outgoing()];
-    sets.into_iter().filter(|set| !set.is_empty()).collect()
+    sets.into_iter().filter(|set| !set.is_empty())
 }
 
 fn digest(payload: &Payload) -> u64 {
-    let mut digest = XxHash64::with_seed(0);
     match payload {
-        Payload::Noop => return 1,
-        Payload::Command(bytes) => digest.write(bytes),
-        Payload::Membership(membership) => digest.write(membership.to_string().as_bytes()),
+        Payload::Noop => 1,
+        Payload::Command(bytes) => XxHash64::oneshot(0, bytes),
+        Payload::Membership(membership) => XxHash64::oneshot(0, membership.to_string().as_bytes()),
     }
-    digest.finish()
 }
 
 #[cfg(test)]

@@ -32,26 +32,24 @@ use self::cluster::ClusterRules;
 use crate::app::App;
 use crate::observers::trace::{OpEnd, TraceEvent};
 use crate::observers::{Observer, View};
-use crate::plan::OpKind;
+use crate::plan::{OpKind, Plan};
 use crate::rules::CheckResult;
 
 /// Checks all invariants of all clusters.
 pub struct Invariants<A: App> {
-    /// One for each cluster of the plan. Empty until the first event.
+    /// One for each cluster of the plan.
     clusters: Vec<ClusterRules<A>>,
 }
 
-impl<A: App> Default for Invariants<A> {
-    fn default() -> Invariants<A> {
-        Invariants { clusters: Vec::new() }
+impl<A: App> Invariants<A> {
+    pub fn new(plan: &Plan) -> Invariants<A> {
+        Invariants { clusters: plan.clusters().map(|_| ClusterRules::default()).collect() }
     }
 }
 
 impl<A: App> Observer<A> for Invariants<A> {
+    #[inline(always)]
     fn observe(&mut self, now: Time, event: &TraceEvent<'_, A>, view: &dyn View<A>) -> CheckResult {
-        if self.clusters.is_empty() {
-            self.clusters = view.plan().clusters().map(|_| ClusterRules::default()).collect();
-        }
         match event {
             // Any cluster may answer the client, so every cluster records that the operation began.
             TraceEvent::OpBegun { op, planned, request, .. } => {

@@ -43,7 +43,7 @@ impl<A: App> World<A> {
         let at = LogIndex { cluster: self.plan.cluster_of(machine), index: Index(0) };
         let applied_before = self.applied_index(machine);
         let active = ActiveCall { machine, call, caller, deadline, stage, at, applied_before };
-        self.calls.insert(id, active);
+        self.calls.insert(id, Box::new(active));
         self.step_call(id, CallInput::Begin, None);
     }
 
@@ -75,14 +75,21 @@ impl<A: App> World<A> {
                 let proposal = ProposalId(running.next_id());
                 running.proposals.insert(proposal, id);
                 let deadline = active.deadline;
-                running.inbox.requests.push(Input::Propose { id: proposal, command, deadline });
+                running.inbox.requests.push_back(Input::Propose {
+                    id: proposal,
+                    command,
+                    deadline,
+                });
                 self.request_pass(machine);
             }
             CallStep::Barrier => {
                 active.stage = CallStage::InReplica;
                 let read = ReadId(running.next_id());
                 running.reads.insert(read, id);
-                running.inbox.requests.push(Input::Read { id: read, deadline: active.deadline });
+                running
+                    .inbox
+                    .requests
+                    .push_back(Input::Read { id: read, deadline: active.deadline });
                 if running.replica.raft().is_confirming_reads() {
                     self.schedule_on(machine, READ_BATCH_WINDOW, ProcessEvent::RaftPass);
                 } else {
@@ -144,14 +151,14 @@ impl<A: App> World<A> {
 
     fn end_call(&mut self, id: CallId, answer: A::Answer) {
         let active = self.calls.remove(&id).expect("the call was active");
-        let ActiveCall { machine, caller, at, .. } = active;
+        let ActiveCall { machine, caller, at, .. } = *active;
         match caller {
             Caller::Client(client, op) => {
                 self.respond(client, op, machine, Response::Answer(answer, at));
             }
             Caller::Node(origin, call) => {
                 let response = Response::Answer(A::reencode_answer(answer), at);
-                let packet = Packet::ForwardResponse { call, response };
+                let packet = Packet::ForwardResponse { call, response: Box::new(response) };
                 if !self.send_reliably(machine, origin, packet) {
                     self.on_forward_lost(origin, call, machine);
                 }
@@ -173,7 +180,8 @@ impl<A: App> World<A> {
         let timeout = active.deadline.since(clock.read(self.now));
         self.queue.push(until, Event::CallTimeout(id));
         let request = A::reencode_request(request);
-        let packet = Packet::Forward { call: id, from, to, node, request, hops, timeout };
+        let packet =
+            Packet::Forward { call: id, from, to, node, request: Box::new(request), hops, timeout };
         if !self.send_reliably(from, to, packet) {
             self.on_forward_lost(from, id, to);
         }
@@ -187,7 +195,7 @@ impl<A: App> World<A> {
             let after =
                 self.rng.uniform_duration(Duration::from_millis(1), Duration::from_millis(200));
             let response = Response::ConnectionBroken;
-            self.send_packet(after, Packet::ForwardResponse { call, response });
+            self.send_packet(after, Packet::ForwardResponse { call, response: Box::new(response) });
         }
     }
 
@@ -208,7 +216,11 @@ impl<A: App> World<A> {
                 true => Response::ConnectionRefused,
                 false => Response::ConnectionBroken,
             };
-            self.send_reliably(to, from, Packet::ForwardResponse { call, response });
+            self.send_reliably(
+                to,
+                from,
+                Packet::ForwardResponse { call, response: Box::new(response) },
+            );
             return;
         }
         let deadline = self.local_time(to) + timeout;
@@ -217,7 +229,9 @@ impl<A: App> World<A> {
 
     pub(super) fn on_forward_response(&mut self, call: CallId, response: Response<A>) {
         let is_forwarded = |active: &ActiveCall<A>| matches!(active.stage, CallStage::Forwarded(_));
-        if !self.calls.get(&call).is_some_and(is_forwarded) && !self.tasks.contains_key(&call) {
+        if !self.calls.get(&call).is_some_and(|it| is_forwarded(it))
+            && !self.tasks.contains_key(&call)
+        {
             return;
         }
         match response {

@@ -79,7 +79,10 @@ impl<A: App> World<A> {
         let (op, to) = (open.op, client.target);
         let (request, timeout) = (open.request.clone(), open.planned.timeout);
         let delay = self.client_delay();
-        self.send_packet(delay, Packet::Request { client: number, op, to, request, timeout });
+        self.send_packet(
+            delay,
+            Packet::Request { client: number, op, to, request: Box::new(request), timeout },
+        );
     }
 
     fn client_delay(&mut self) -> Duration {
@@ -108,7 +111,7 @@ impl<A: App> World<A> {
             return self.marks.hit(Mark::AnswerLost);
         }
         let delay = self.client_delay();
-        self.send_packet(delay, Packet::Response { client, op, response });
+        self.send_packet(delay, Packet::Response { client, op, response: Box::new(response) });
     }
 
     pub(super) fn on_response(&mut self, number: u8, op: OpId, response: Response<A>) {

@@ -42,9 +42,9 @@ impl<A: App> World<A> {
             Target::LeaderOf(cluster) => self.leader_among(self.plan.machines_of(cluster)),
             Target::Follower(number) => {
                 let leader = self.leader_among(self.plan.machines());
-                let others: Vec<Machine> =
-                    self.plan.machines().filter(|it| Some(*it) != leader).collect();
-                (!others.is_empty()).then(|| others[usize::from(number) % others.len()])
+                let count = self.plan.machine_count() - u8::from(leader.is_some());
+                let mut others = self.plan.machines().filter(|it| Some(*it) != leader);
+                others.nth(number.checked_rem(count)?.into())
             }
         }
     }

@@ -13,6 +13,9 @@ use crate::world::network::Route;
 use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::Event;
 
+/// How many buffers of delivered frames are kept, to be used again.
+const SPARE_FRAMES_MAX: usize = 32;
+
 impl<A: App> World<A> {
     /// Sends a packet. `after` is the delay until it arrives.
     pub(super) fn send_packet(&mut self, after: Duration, packet: Packet<A>) {
@@ -68,15 +71,19 @@ impl<A: App> World<A> {
         self.free_packets.push(number);
         let Some(packet) = packet else { return };
         match packet {
-            Packet::Frame { copy, from, to, sent, frame } => {
-                self.on_frame((copy, sent), from, to, frame);
+            Packet::Frame { copy, from, to, sent, mut frame } => {
+                self.on_frame((copy, sent), from, to, &mut frame);
+                if self.spare_frames.len() < SPARE_FRAMES_MAX {
+                    frame.clear();
+                    self.spare_frames.push(frame);
+                }
             }
             Packet::HelloRequest { from, to, incarnation, purpose } => {
-                let answer = self.answer_hello(to);
+                let answer = Box::new(self.answer_hello(to));
                 let reply = Packet::HelloReply { to: from, incarnation, purpose, answer };
                 self.send_reliably(to, from, reply);
             }
-            Packet::HelloReply { to, incarnation, purpose, answer } => match (purpose, answer) {
+            Packet::HelloReply { to, incarnation, purpose, answer } => match (purpose, *answer) {
                 _ if self.hosts[to].incarnation != incarnation => {}
                 (HelloPurpose::Bootstrap { request_id }, answer) => {
                     self.on_hello_reply(to, request_id, answer);
@@ -91,15 +98,15 @@ impl<A: App> World<A> {
             }
             Packet::NotAdmitted { to, incarnation } => self.on_not_admitted(to, incarnation),
             Packet::Request { client, op, to, request, timeout } => {
-                self.on_request(client, op, to, request, timeout);
+                self.on_request(client, op, to, *request, timeout);
             }
             Packet::Response { client, op, response } => {
-                self.on_response(client, op, response);
+                self.on_response(client, op, *response);
             }
             Packet::Forward { call, from, to, node, request, hops, timeout } => {
-                self.on_forward(call, from, to, node, request, (hops, timeout));
+                self.on_forward(call, from, to, node, *request, (hops, timeout));
             }
-            Packet::ForwardResponse { call, response } => self.on_forward_response(call, response),
+            Packet::ForwardResponse { call, response } => self.on_forward_response(call, *response),
             Packet::PeerDown { to, down_machine, node } => {
                 self.on_peer_down(to, down_machine, node)
             }

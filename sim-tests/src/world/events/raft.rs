@@ -10,8 +10,7 @@ use raft_core::codec::encode_frame;
 use raft_core::consensus::event::RoleName;
 use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
-use raft_core::replica::{Input, Work};
-use raft_core::state_machine::StateMachine;
+use raft_core::replica::Input;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{Payload, Time};
 use raft_core::write::{SnapshotWrite, Write};
@@ -23,7 +22,7 @@ use crate::observers::marks::Mark;
 use crate::observers::trace::{CopyId, Exit, Loss, MachineEvent, TraceEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
-use crate::world::host::{Process, ReadJob, SnapshotJob};
+use crate::world::host::{AppWork, Process, ReadJob, SnapshotJob};
 use crate::world::network::Route;
 use crate::world::packet::Packet;
 use crate::world::queue::ProcessEvent;
@@ -36,14 +35,14 @@ impl<A: App> World<A> {
         (copy, sent): (CopyId, Time),
         from: Machine,
         to: Machine,
-        mut frame: BytesMut,
+        frame: &mut BytesMut,
     ) {
         // As in the daemon, a message that arrives at a full inbox is dropped.
         let messages_max = InboxLimits::default().messages_max;
         let host = &mut self.hosts[to];
         let why = match &mut host.process {
             Process::Running(running) if running.inbox.messages.len() < messages_max => {
-                match running.decoder.decode(&mut frame) {
+                match running.decoder.decode(frame) {
                     Ok(Some((cluster, message)))
                         if cluster == running.cluster && message.to == host.id =>
                     {
@@ -98,9 +97,26 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Puts a message into the inbox. Under a fault, an extra message may follow: an invalid one
-    /// from a byzantine peer, or one from a foreign peer (a node of another cluster).
     fn enqueue_message(&mut self, copy: CopyId, from: Machine, to: Machine, message: Message) {
+        let host = &mut self.hosts[to];
+        if host.faults.has_foreign_peer || host.faults.has_byzantine_peer {
+            return self.enqueue_with_extra_message(copy, from, to, message);
+        }
+        if let Some(running) = host.running_mut() {
+            running.inbox.messages.push_back((copy, from, message));
+        }
+    }
+
+    /// Puts a message into the inbox. An extra message may follow: an invalid one from a byzantine
+    /// peer, or one from a foreign peer (a node of another cluster).
+    #[cold]
+    fn enqueue_with_extra_message(
+        &mut self,
+        copy: CopyId,
+        from: Machine,
+        to: Machine,
+        message: Message,
+    ) {
         let host = &mut self.hosts[to];
         let Process::Running(running) = &mut host.process else { return };
         let foreign = host
@@ -112,7 +128,7 @@ impl<A: App> World<A> {
         } else {
             None
         };
-        running.inbox.messages.push((copy, from, message));
+        running.inbox.messages.push_back((copy, from, message));
         if let Some(invalid) = invalid {
             let mut frame = BytesMut::new();
             encode_frame(running.cluster, &invalid, &mut frame);
@@ -121,7 +137,7 @@ impl<A: App> World<A> {
                     if TERM_JUMP_MAX < invalid.term.0 {
                         self.marks.hit(Mark::AbsurdTermArrived);
                     }
-                    running.inbox.messages.push((copy, from, invalid));
+                    running.inbox.messages.push_back((copy, from, invalid));
                 }
                 _ => self.marks.hit(Mark::FrameRefused),
             }
@@ -183,88 +199,69 @@ impl<A: App> World<A> {
         let takes = host.rng.uniform_duration(Duration::from_micros(3), Duration::from_micros(60));
         let Some(running) = host.running_mut() else { return };
         running.busy_until = now + takes;
-        let mut inbox = std::mem::take(&mut running.inbox);
-        for input in inbox.completions.drain(..) {
+        while let Some(input) = running.inbox.completions.pop_front() {
             running.replica.step(local, input);
         }
-        for (copy, from, message) in inbox.messages.drain(..) {
+        let running = loop {
+            let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
+            let Some((copy, from, message)) = running.inbox.messages.pop_front() else {
+                break running;
+            };
             self.emit_on(machine, MachineEvent::Delivered { copy, from, message: &message });
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
             running.replica.step(local, Input::Receive(message));
             self.emit_on(machine, MachineEvent::Received);
-        }
-        let Some(running) = self.hosts[machine].running_mut() else { return };
+        };
         // A stopping node leaves new requests in the inbox; `stop_replica` refuses them later.
-        if running.stop_deadline.is_none() {
-            for input in inbox.requests.drain(..) {
-                running.replica.step(local, input);
-            }
+        while running.stop_deadline.is_none()
+            && let Some(input) = running.inbox.requests.pop_front()
+        {
+            running.replica.step(local, input);
         }
         if running.replica.deadline() <= local {
             running.replica.step(local, Input::Wake);
         }
-        running.inbox = inbox;
-        let work = running.replica.take_work();
+        let mut work = running.replica.exchange_work(self.spare_work.take().unwrap_or_default());
         self.emit_on(machine, MachineEvent::Stepped);
-        self.carry_out(machine, work);
+        self.carry_out(machine, &mut work);
+        self.spare_work = Some(work);
     }
 
-    pub(super) fn carry_out(
-        &mut self,
-        machine: Machine,
-        work: Work<<A::State as StateMachine>::Reply>,
-    ) {
+    pub(super) fn carry_out(&mut self, machine: Machine, work: &mut AppWork<A>) {
         for note in &work.notes {
             self.emit_on(machine, MachineEvent::Note(note));
         }
-        if let Some(write) = work.write {
+        if let Some(write) = work.write.take() {
             self.queue_write(machine, write);
         }
         self.report_applied(machine);
         self.note_role(machine);
         self.note_membership(machine);
-        for message in work.send {
-            self.send(machine, &message);
+        for message in &work.send {
+            self.send(machine, message);
         }
-        if let Some(running) = self.hosts[machine].running_mut() {
-            let idle = running.read_jobs.is_empty();
-            running.read_jobs.extend(work.chunks.into_iter().map(ReadJob::Chunk));
-            running.read_jobs.extend(work.restore.map(ReadJob::Piece));
-            if idle && !running.read_jobs.is_empty() {
-                self.schedule_snapshot_read(machine);
-            }
+        if !work.chunks.is_empty() || work.restore.is_some() || work.snapshot.is_some() {
+            self.begin_snapshot_jobs(machine, work);
         }
-        if let Some(request) = work.snapshot {
-            let position = request.position;
-            self.emit_on(machine, MachineEvent::SnapshotBegun(position));
-            if let Some(running) = self.hosts[machine].running_mut() {
-                let job = SnapshotJob::new(position, request.membership, request.source);
-                running.snapshot_job = Some(job);
-            }
-            self.schedule_snapshot_step(machine, false);
+        if !work.answers.is_empty() {
+            self.answer_proposals(machine, work);
         }
-        for (id, outcome) in work.answers {
+        for (id, ready) in &work.reads {
             let running = self.hosts[machine].running_mut();
-            if let Some(call) = running.and_then(|running| running.proposals.remove(&id)) {
-                self.step_call(call, CallInput::Proposed(outcome), None);
+            if let Some(call) = running.and_then(|running| running.reads.remove(id)) {
+                self.step_call(call, CallInput::Barrier(*ready), None);
             }
         }
-        for (id, ready) in work.reads {
-            let running = self.hosts[machine].running_mut();
-            if let Some(call) = running.and_then(|running| running.reads.remove(&id)) {
-                self.step_call(call, CallInput::Barrier(ready), None);
-            }
-        }
-        for (_, result) in work.membership_changes {
+        for (_, result) in &work.membership_changes {
             self.marks.hit(match result {
                 Ok(_) => Mark::MembershipChanged,
                 Err(_) => Mark::MembershipNotChanged,
             });
         }
-        for (_, ended) in work.transfers {
+        for (_, ended) in &work.transfers {
             self.on_transfer_end(machine, ended.is_ok());
         }
-        if let Some(why) = work.restore_error {
+        if let Some(why) = work.restore_error.take() {
             return self.fail(machine, Exit::Restore(why));
         }
         let local = self.local_time(machine);
@@ -279,6 +276,37 @@ impl<A: App> World<A> {
         }
         self.resume_waiting_calls(machine);
         self.schedule_raft_wake(machine);
+    }
+
+    /// Hands jobs to the threads that read and write snapshots.
+    #[cold]
+    fn begin_snapshot_jobs(&mut self, machine: Machine, work: &mut AppWork<A>) {
+        if let Some(running) = self.hosts[machine].running_mut() {
+            let idle = running.read_jobs.is_empty();
+            running.read_jobs.extend(work.chunks.drain(..).map(ReadJob::Chunk));
+            running.read_jobs.extend(work.restore.take().map(ReadJob::Piece));
+            if idle && !running.read_jobs.is_empty() {
+                self.schedule_snapshot_read(machine);
+            }
+        }
+        if let Some(request) = work.snapshot.take() {
+            let position = request.position;
+            self.emit_on(machine, MachineEvent::SnapshotBegun(position));
+            if let Some(running) = self.hosts[machine].running_mut() {
+                let job = SnapshotJob::new(position, request.membership, request.source);
+                running.snapshot_job = Some(job);
+            }
+            self.schedule_snapshot_step(machine, false);
+        }
+    }
+
+    fn answer_proposals(&mut self, machine: Machine, work: &mut AppWork<A>) {
+        for (id, outcome) in work.answers.drain(..) {
+            let running = self.hosts[machine].running_mut();
+            if let Some(call) = running.and_then(|running| running.proposals.remove(&id)) {
+                self.step_call(call, CallInput::Proposed(outcome), None);
+            }
+        }
     }
 
     fn queue_write(&mut self, machine: Machine, write: Write) {
@@ -298,6 +326,7 @@ impl<A: App> World<A> {
         self.run_log(machine);
     }
 
+    #[cold]
     fn on_transfer_end(&mut self, machine: Machine, succeeded: bool) {
         self.marks.hit(if succeeded { Mark::TransferDone } else { Mark::TransferFailed });
         let host = &self.hosts[machine];
@@ -350,11 +379,9 @@ impl<A: App> World<A> {
 
     /// Reports to observers what the state machine has done.
     fn report_applied(&mut self, machine: Machine) {
-        let mut events = std::mem::take(&mut self.state_events);
-        if let Some(running) = self.hosts[machine].running() {
-            running.replica.state().take_events(&mut events);
-        }
-        for event in events.drain(..) {
+        while let Some(running) = self.hosts[machine].running()
+            && let Some(event) = running.replica.state().take_event()
+        {
             match event {
                 StateEvent::Applied { at, command, replies_digest, state_digest } => {
                     self.machines_that_applied.insert(machine);
@@ -364,7 +391,6 @@ impl<A: App> World<A> {
                     self.emit_on(machine, applied);
                 }
                 StateEvent::Restored { state_digest } => {
-                    let Some(running) = self.hosts[machine].running() else { break };
                     let meta = running.replica.raft().log().snapshot().clone();
                     self.marks.hit(Mark::Restored);
                     self.emit_on(machine, MachineEvent::Restored { meta: &meta, state_digest });
@@ -374,7 +400,6 @@ impl<A: App> World<A> {
                 }
             }
         }
-        self.state_events = events;
     }
 
     fn note_role(&mut self, machine: Machine) {
@@ -401,10 +426,10 @@ impl<A: App> World<A> {
 
     fn send(&mut self, machine: Machine, message: &Message) {
         let Some(running) = self.hosts[machine].running() else { return };
-        let mut frame = BytesMut::new();
+        let mut frame = self.spare_frames.pop().unwrap_or_default();
         encode_frame(running.cluster, message, &mut frame);
         self.counts.messages += 1;
-        self.hash.add_bytes(&frame);
+        self.hash.add_frame(&frame);
         self.emit_on(machine, MachineEvent::Sent(message));
         let Some(to) = self.machine_of_node(message.to) else { return };
         let is_control = StreamKind::of(&message.body) == Some(StreamKind::Control);

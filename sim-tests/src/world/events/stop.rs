@@ -40,8 +40,8 @@ impl<A: App> World<A> {
         let local = self.local_time(machine);
         if let Some(running) = self.hosts[machine].running_mut() {
             running.replica.step(local, Input::Failed);
-            let work = running.replica.take_work();
-            self.carry_out(machine, work);
+            let mut work = running.replica.take_work();
+            self.carry_out(machine, &mut work);
         }
         self.exit(machine, exit);
     }
@@ -101,8 +101,8 @@ impl<A: App> World<A> {
         for input in std::mem::take(&mut running.inbox.requests).into_iter().chain(late) {
             running.replica.step(local, input);
         }
-        let work = running.replica.take_work();
-        self.carry_out(machine, work);
+        let mut work = running.replica.take_work();
+        self.carry_out(machine, &mut work);
     }
 
     /// The process exits without crashing. Its unsynced writes survive, because the machine keeps
@@ -307,7 +307,7 @@ impl<A: App> World<A> {
         if !self.hosts[down_machine].is_up()
             && let Some(running) = self.hosts[to].running_mut()
         {
-            running.inbox.requests.push(Input::PeerDown(node));
+            running.inbox.requests.push_back(Input::PeerDown(node));
             self.request_pass(to);
         }
     }
@@ -320,7 +320,7 @@ impl<A: App> World<A> {
     ) {
         if let Some(running) = self.hosts[machine].running_mut() {
             let id = AdminRequestId(running.next_id());
-            running.inbox.requests.push(request(id));
+            running.inbox.requests.push_back(request(id));
             self.request_pass(machine);
         }
     }

@@ -176,14 +176,14 @@ impl<A: App> World<A> {
                 self.schedule_snapshot_step(machine, is_complete);
             }
             Ok(Some(meta)) => {
-                running.inbox.completions.push(Input::SnapshotWritten(meta.clone()));
+                running.inbox.completions.push_back(Input::SnapshotWritten(meta.clone()));
                 self.marks.hit(Mark::SnapshotTaken);
                 let whole_digest = job.hasher.finish();
                 self.emit_on(machine, MachineEvent::SnapshotWritten { meta: &meta, whole_digest });
                 self.request_pass(machine);
             }
             Err(error) => {
-                running.inbox.completions.push(Input::SnapshotFailed(error.to_string()));
+                running.inbox.completions.push_back(Input::SnapshotFailed(error.to_string()));
                 self.marks.hit(Mark::SnapshotFailed);
                 self.emit_on(machine, MachineEvent::SnapshotFailed(position));
                 self.request_pass(machine);
@@ -205,7 +205,7 @@ impl<A: App> World<A> {
             ReadJob::Chunk(request) => running.pieces.read_chunk(request),
             ReadJob::Piece(request) => running.pieces.read_piece(&request),
         };
-        running.inbox.completions.push(input);
+        running.inbox.completions.push_back(input);
         if !running.read_jobs.is_empty() {
             self.schedule_snapshot_read(machine);
         }

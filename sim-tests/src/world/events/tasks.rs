@@ -78,7 +78,11 @@ impl<A: App> World<A> {
                 let running = self.hosts[machine].running_mut().expect("a leader runs");
                 let (proposal, deadline) = (ProposalId(running.next_id()), now + timeout);
                 running.proposals.insert(proposal, id);
-                running.inbox.requests.push(Input::Propose { id: proposal, command, deadline });
+                running.inbox.requests.push_back(Input::Propose {
+                    id: proposal,
+                    command,
+                    deadline,
+                });
                 self.request_pass(machine);
             }
             TaskStep::Ask(cluster, request) => {
@@ -151,7 +155,15 @@ impl<A: App> World<A> {
         }
         for after in again.into_iter().chain([after]) {
             let request = A::reencode_request(request.clone());
-            let packet = Packet::Forward { call, from, to, node: None, request, hops: 0, timeout };
+            let packet = Packet::Forward {
+                call,
+                from,
+                to,
+                node: None,
+                request: Box::new(request),
+                hops: 0,
+                timeout,
+            };
             self.send_packet(after, packet);
         }
     }

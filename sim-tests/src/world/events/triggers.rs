@@ -19,9 +19,10 @@ impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
     pub(in crate::world) fn fire_triggers(&mut self) {
         let machines_that_applied = std::mem::take(&mut self.machines_that_applied);
-        for number in self.triggers.clone() {
-            let fault = self.plan.faults[number].what;
-            let (victim, effect) = match fault {
+        let mut next = 0;
+        while let Some(&number) = self.triggers.get(next) {
+            next += 1;
+            let (victim, effect) = match self.plan.faults[number].what {
                 Fault::Triggered { target, moment, effect, .. } => {
                     (self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment)), effect)
                 }
@@ -31,10 +32,12 @@ impl<A: App> World<A> {
                 _ => continue,
             };
             let Some(machine) = victim else { continue };
+            let fault = self.plan.faults[number].what;
             if matches!(fault, Fault::DuringMove { .. }) {
                 self.marks.hit(Mark::FaultDuringMove);
             }
-            self.triggers.retain(|waiting| *waiting != number);
+            next -= 1;
+            self.triggers.remove(next);
             self.emit(TraceEvent::Fault { number, fault: &fault, on: Some(machine) });
             match effect {
                 TriggeredFault::Crash { down, after_disk_ops, loss } => {

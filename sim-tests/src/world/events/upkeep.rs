@@ -38,7 +38,7 @@ impl<A: App> World<A> {
             for command in commands {
                 // Nobody waits for the outcome.
                 let (id, deadline) = (ProposalId(running.next_id()), local + PROPOSAL_TIMEOUT);
-                running.inbox.requests.push(Input::Propose { id, command, deadline });
+                running.inbox.requests.push_back(Input::Propose { id, command, deadline });
             }
             self.request_pass(machine);
         }
