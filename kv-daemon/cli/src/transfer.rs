@@ -154,6 +154,10 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     let writer = Writer::new(settings).await.map_err(with_target_hint)?;
     let writer = Writer { is_mirror: true, ..writer };
     let prefix = Bytes::from(args.prefix.into_bytes());
+    // `cluster_id` would report a refused token as a server that does not answer.
+    if let Err(error @ Error::Denied(_)) = session.client.shard_map().await {
+        return Err(error.into());
+    }
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the source and the target are the same cluster"));
     }
@@ -231,8 +235,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
 fn with_target_hint(error: Error) -> CliError {
     let message = match &error {
         Error::Denied(_) => {
-            "the other cluster denies access; set its token with KV_DEST_TOKEN or --dest-token"
-                .to_owned()
+            format!("the other cluster: {error} (set its token with KV_DEST_TOKEN or --dest-token)")
         }
         _ => format!("the other cluster: {error} (for TLS, see --dest-ca and --dest-cert)"),
     };

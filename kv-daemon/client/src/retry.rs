@@ -117,7 +117,7 @@ impl Client {
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
             // the key now.
             if route.epoch.is_some() && attempt % count == 0 {
-                self.fetch_map(deadline).await;
+                let _ = self.fetch_map(deadline).await;
             }
         }
     }
@@ -158,10 +158,8 @@ impl Client {
     /// No server could answer, or the token was refused ([`Error::Denied`]).
     pub async fn shard_map(&self) -> Result<Option<ShardMap>, Error> {
         let deadline = Instant::now() + self.settings().timeout;
-        match self.fetch_map(deadline).await {
-            None => Ok(self.inner.routes.shard_map()),
-            Some(error) => Err(error),
-        }
+        self.fetch_map(deadline).await?;
+        Ok(self.inner.routes.shard_map())
     }
 
     /// Whether there is a shard map, as far as the client knows. Usually sends no request.
@@ -184,7 +182,7 @@ impl Client {
                 if !self.inner.is_fetching.swap(true, Ordering::Relaxed) {
                     let client = self.clone();
                     tokio::spawn(async move {
-                        client.fetch_map(deadline).await;
+                        let _ = client.fetch_map(deadline).await;
                         client.inner.is_fetching.store(false, Ordering::Relaxed);
                     });
                 }
@@ -194,12 +192,12 @@ impl Client {
 
     /// Asks the servers in turn for the shard map, until one sends it. If the client has seen no
     /// sign that a map exists, it also stops at the first server that says it has none. Servers
-    /// with an outdated map are skipped. Returns `None` on success, and the last error if the
-    /// search failed.
-    pub(super) async fn fetch_map(&self, deadline: Instant) -> Option<Error> {
+    /// with an outdated map are skipped. If the search fails, the error is a refusal of the token
+    /// if there was one, and otherwise that of the last server.
+    pub(super) async fn fetch_map(&self, deadline: Instant) -> Result<(), Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
-        let (mut last_error, mut has_found_map) = (None, false);
+        let (mut refusal, mut last_error, mut has_found_map) = (None, None, false);
         for attempt in 0..servers.list().len() {
             let server = &servers.list()[servers.index(attempt)];
             let mut call = Call::get("/carp");
@@ -216,7 +214,7 @@ impl Client {
             };
             match reply.status.as_u16() {
                 200 => match ShardMap::from_json(&reply.body).and_then(|map| routes.update(map)) {
-                    Ok(()) => return None,
+                    Ok(()) => return Ok(()),
                     Err(ShardMapError::OlderEpoch { .. }) => has_found_map = true,
                     Err(error) => {
                         log::warn!("{server} sent a shard map that cannot be used: {error}");
@@ -227,15 +225,15 @@ impl Client {
                 304 if routes.knows_of_newer_map() => has_found_map = true,
                 304 => {
                     routes.on_not_modified();
-                    return None;
+                    return Ok(());
                 }
                 // This server's cluster has no map, but another cluster may. Keep asking.
                 404 if routes.knows_of_map() => {}
                 404 => {
                     routes.on_no_map();
-                    return None;
+                    return Ok(());
                 }
-                401 | 403 => last_error = Some(Error::Denied(problem(&reply))),
+                401 | 403 => refusal = Some(Error::Denied(problem(&reply))),
                 _ => {
                     let problem = problem(&reply);
                     last_error =
@@ -245,13 +243,14 @@ impl Client {
         }
         if has_found_map {
             routes.on_not_modified();
-            return None;
+            return Ok(());
         }
-        match last_error {
-            Some(_) => routes.on_fetch_failed(),
-            None => routes.on_no_map(),
-        }
-        last_error
+        let Some(error) = refusal.or(last_error) else {
+            routes.on_no_map();
+            return Ok(());
+        };
+        routes.on_fetch_failed();
+        Err(error)
     }
 
     pub(super) async fn exchange(

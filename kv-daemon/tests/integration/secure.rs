@@ -358,6 +358,25 @@ fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
     assert!(let_in.code == Some(2) && let_in.err.contains("same cluster"), "{let_in:?}");
 }
 
+/// Regression: `kv mirror` reported that no server could be reached if the source refused its
+/// token, or if the target refused it and another server of the target was down.
+#[test]
+fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&file, "mirror", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    let url = format!("http://127.0.0.1:{}", node.port());
+    let source = kv(&["-s", &url, "mirror", &url, "--dest-token", &token]);
+    assert_eq!(source.code, Some(7), "{source:?}");
+    let reason = source.err.trim().strip_prefix("kv: ").unwrap();
+
+    // Nothing listens on port 1.
+    let servers = format!("{url},http://127.0.0.1:1");
+    let target = kv(&["-s", &url, "--token", &token, "mirror", &servers]);
+    assert!(target.code == Some(7) && target.err.contains(reason), "{target:?}");
+}
+
 #[test]
 fn certificates_are_renewed_under_load() {
     let (dir, file) = certificates();

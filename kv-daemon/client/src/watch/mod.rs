@@ -87,7 +87,7 @@ impl Client {
         // added, and is watched from its first revision.
         let deadline = Instant::now() + self.settings().timeout;
         let has_checked_shard_map =
-            self.settings().use_shard_map && self.fetch_map(deadline).await.is_none();
+            self.settings().use_shard_map && self.fetch_map(deadline).await.is_ok();
         let scope = Scope::Range {
             cluster: None,
             has_checked_shard_map,
@@ -319,7 +319,7 @@ impl ClusterWatch {
         if !settings.use_shard_map {
             return true;
         }
-        self.client.fetch_map(Instant::now() + settings.timeout).await;
+        let _ = self.client.fetch_map(Instant::now() + settings.timeout).await;
         let routes = &self.client.inner.routes;
         let members = routes.members();
         match (&self.scope, routing_key(&self.options.range)) {
