@@ -9,14 +9,15 @@
 //!  "slot_epochs":{"min":1,"bits":2,"above_min":"(base64: for each slot its epoch minus `min`)"}}
 //! ```
 //!
-//! The epoch of a slot is the number of owners it has had. As long as no slot has changed owner,
-//! `slot_epochs` is left out. `above_min` has `bits` bits for each slot, without gaps, the least
-//! significant bit first. For example, 4 bits are enough if no slot epoch is more than 15 above the
-//! smallest. For 16,384 slots that is 8 KiB, or 11 KB as base64.
+//! A member is a cluster, and a slot is a hash bucket of keys. The epoch of a slot is the number of
+//! owners that the slot has had. As long as no slot has changed owner, `slot_epochs` is left out.
+//! `above_min` has `bits` bits for each slot, without gaps, the least significant bit first. For
+//! example, 4 bits are enough if no slot epoch is more than 15 above the smallest. For 16,384 slots
+//! that is 8 KiB, or 11 KB as base64.
 //!
 //! While slots are planned to move, `slot_targets` has the target (the planned owner) of each slot,
 //! in the same form as `slot_owners`, and `slots_planned` says how many slots the plan moves in
-//! total. `pace` is left out if it is the default ([`Pace`]).
+//! total. `pace` (how fast slots move) is left out if it is the default ([`Pace`]).
 //!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
@@ -283,7 +284,7 @@ impl ShardMap {
                 urls: member.urls.clone(),
                 slots: Some(slots),
             });
-        let moved = self.slot_epochs.iter().any(|epoch| *epoch != 1);
+        let any_slot_has_moved = self.slot_epochs.iter().any(|epoch| *epoch != 1);
         let json = MapJson {
             carp: VERSION,
             name: self.name.clone(),
@@ -294,7 +295,7 @@ impl ShardMap {
             ttl_s: Some(self.ttl_s),
             members: members.collect(),
             slot_owners: Some(encode_indexes(&self.slot_owners)),
-            slot_epochs: moved.then(|| SlotEpochs::pack(&self.slot_epochs)),
+            slot_epochs: any_slot_has_moved.then(|| SlotEpochs::pack(&self.slot_epochs)),
             slot_targets: (self.slot_targets != self.slot_owners)
                 .then(|| encode_indexes(&self.slot_targets)),
             slots_planned: (self.slots_planned != 0).then_some(self.slots_planned),
@@ -327,7 +328,7 @@ impl ShardMap {
             epoch,
             slots,
             seed: parsed.seed.ok_or(ShardMapError::Missing("seed"))?,
-            ttl_s: parsed.ttl_s.unwrap_or(ShardMap::TTL_S),
+            ttl_s: parsed.ttl_s.unwrap_or(ShardMap::DEFAULT_TTL_S),
             members: parse_members(parsed.members)?,
             slot_owners,
             slot_epochs,
@@ -366,7 +367,7 @@ impl ShardMap {
         let mut map =
             ShardMap::with_members(&parsed.name, slots, parsed.seed.unwrap_or(0), members)?;
         map.epoch = parsed.epoch.unwrap_or(map.epoch);
-        map.ttl_s = parsed.ttl_s.unwrap_or(ShardMap::TTL_S);
+        map.ttl_s = parsed.ttl_s.unwrap_or(ShardMap::DEFAULT_TTL_S);
         map.pace = parsed.pace.unwrap_or_default();
         map.check()?;
         Ok(map)
@@ -374,19 +375,19 @@ impl ShardMap {
 
     /// Reads a map that should replace this one. The text sets only the targets of the slots, never
     /// their owners, because the data has to move first. If the text is a complete map (it has
-    /// `slot_owners`), its targets are used. If it lists only members, the targets are computed
-    /// with the fewest moves. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current
-    /// value. A missing epoch counts as 1, so the text is refused if this map's epoch is above 1.
-    /// The caller still has to pass the result to [`ShardMap::replace`], which checks whether the
-    /// result may replace this map.
+    /// `slot_owners`), its targets are used. If the text lists only members, the targets are chosen
+    /// so that the fewest slots move. A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its
+    /// current value. A missing epoch counts as 1, so a text without an epoch is refused if this
+    /// map's epoch is above 1. The caller still has to pass the result to [`ShardMap::replace`],
+    /// which checks that the result is allowed to replace this map.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let parsed = parse_map_json(bytes)?;
-        let complete = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
-        let targets = complete.transpose()?.map(|map| map.slot_targets);
-        let same_map = parsed.name == self.name
+        let complete_map = parsed.slot_owners.is_some().then(|| ShardMap::from_json(bytes));
+        let targets = complete_map.transpose()?.map(|map| map.slot_targets);
+        let is_same_map = parsed.name == self.name
             && parsed.slot_bits.is_none_or(|bits| bits == self.slots.bits())
             && parsed.seed.is_none_or(|seed| seed == self.seed);
-        if !same_map {
+        if !is_same_map {
             return Err(ShardMapError::DifferentMap {
                 ours: self.name.clone(),
                 theirs: excerpt(&parsed.name),
@@ -403,7 +404,7 @@ impl ShardMap {
         // If the text describes the current map, do not plan again: that could change the targets.
         let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
         if epoch != self.epoch || members != self.members || !has_same_targets {
-            updated.retarget(members, targets)?;
+            updated.set_members_and_targets(members, targets)?;
         }
         updated.epoch = epoch;
         updated.check()?;

@@ -3,11 +3,11 @@
 //! CARP (Cache Array Routing Protocol, 1998) had one good idea: hash the key together with each
 //! member, and let the member with the highest hash own the key. Every client that knows the
 //! members finds the same owner, and when a member leaves, only its own keys move. This crate
-//! implements the draft as published ([`draft`]), and a *shard map* that keeps the idea and fixes
-//! the draft's weak points: the hash, the uneven load, and the floating-point arithmetic. Keys are
-//! hashed to 16,384 *slots*; the [`ShardMap`] says which cluster owns which slot. The assignment is
-//! computed once, then stored and sent as data. Each cluster gets an exact number of slots (its
-//! *quota*), and a change moves as few slots as possible.
+//! implements the CARP Internet-Draft as published ([`draft`]), and a *shard map* that keeps the
+//! idea and fixes the draft's weak points: the hash, the uneven load, and the floating-point
+//! arithmetic. Keys are hashed to 16,384 *slots*; the [`ShardMap`] says which cluster owns which
+//! slot. The assignment is computed once, then stored and sent as data. Each cluster gets an exact
+//! number of slots (its *quota*), and a change moves as few slots as possible.
 //!
 //! ```
 //! use carp::{Change, Member, MemberId, Router, ShardMap};

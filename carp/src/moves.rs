@@ -1,6 +1,6 @@
-//! The steps by which slots move from one cluster (the source) to another (the destination), while
-//! the source serves them. Each step is an entry in the Raft log of one of the two clusters. This
-//! file has the rules for the steps; the store handles the keys themselves.
+//! The steps by which slots (hash buckets of keys) move from one cluster (the source) to another
+//! (the destination), while the source serves them. Each step is an entry in the Raft log of one of
+//! the two clusters. This file has the rules for the steps; the store handles the keys themselves.
 //!
 //! ```text
 //!  destination                                      source
@@ -16,12 +16,15 @@
 //!                                                   Released --> Dropping --> Elsewhere
 //! ```
 //!
+//! The coordinator is the cluster whose log orders all changes of the shard map.
+//!
 //! The log of the source decides how a move ends: `release` and `cancel` are entries of that one
 //! log, so exactly one of them takes effect. Until then the source can take the slots back without
-//! asking anyone. A destination that is ready does nothing until the source has told it the result.
+//! asking anyone. A destination that has all data (`Ready`) waits until the source reports how the
+//! move has ended.
 //!
 //! Each step takes effect only in the state that precedes it, and only for the move that it names.
-//! So steps may be repeated or arrive late, and two leaders may drive the same move.
+//! So it does no harm if a step is repeated or arrives late, or if two leaders drive the same move.
 
 use std::fmt;
 
@@ -31,14 +34,14 @@ use crate::ownership::{Ownership, SlotState};
 use crate::shard_map::{Epoch, MemberId};
 use crate::slots::Slot;
 
-/// Identifies a move. It is never used again for another move.
+/// Identifies a move. No two moves have the same id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MoveId {
     /// The source.
     pub from: MemberId,
     /// The destination.
     pub to: MemberId,
-    /// The destination's sequence number for this import. It runs one import at a time.
+    /// The destination's sequence number for this import. A destination runs one import at a time.
     pub number: u64,
 }
 
@@ -55,7 +58,8 @@ pub struct Import {
     pub id: MoveId,
     /// The slots that the destination asks for. The source may leave out some of them.
     pub slots: Vec<Slot>,
-    /// The slots that move, each with its current slot epoch; `None` until all data has arrived.
+    /// The slots that move, each with its current slot epoch (which rises with each new owner);
+    /// `None` until all data has arrived.
     pub received: Option<Vec<(Slot, u32)>>,
 }
 
@@ -85,8 +89,8 @@ impl Export {
     }
 }
 
-/// How far a move has got at its source. `Released` and `Cancelled` are final, so even a replica
-/// that lags behind may report them.
+/// How far a move has got at its source. `Released` and `Cancelled` are final, so they can be
+/// trusted even when a lagging replica reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExportState {
     /// The source serves the slots, and tracks which keys change.
@@ -118,7 +122,8 @@ pub enum CancelReason {
     FrozenTooLong,
     /// More keys changed during the copy than the source can track.
     TooManyChanges,
-    /// The lease with this id has keys outside its own slot, so the slots involved cannot move.
+    /// The lease with this id has keys outside the slot that it was granted for. A lease cannot
+    /// span two clusters, so the slots involved cannot move.
     Lease(u64),
 }
 
@@ -155,12 +160,12 @@ impl Ownership {
         let number = self.moves.last_import.checked_add(1).filter(|_| self.import().is_none())?;
         let mut moves = self.map.moves();
         moves.retain_mut(|it| {
-            it.slots.retain(|slot| self.may_import(*slot, &it.from));
+            it.slots.retain(|slot| self.can_import(*slot, &it.from));
             !it.slots.is_empty()
         });
-        let (round, source) =
+        let (round, source_index) =
             (number.checked_div(moves.len() as u64)?, number % moves.len() as u64);
-        let chosen = moves.swap_remove(source as usize);
+        let chosen = moves.swap_remove(source_index as usize);
         let batches: Vec<&[Slot]> = chosen.slots.chunks(slots_max).collect();
         let slots = batches[(round % batches.len() as u64) as usize].to_vec();
         Some((MoveId { from: chosen.from, to: chosen.to, number }, slots))
@@ -169,22 +174,22 @@ impl Ownership {
     /// Begins the import that [`Ownership::next_import`] has chosen, if it is still possible.
     /// Returns whether it has begun.
     pub fn begin_import(&mut self, id: MoveId, slots: Vec<Slot>) -> bool {
-        let may_begin = self.import().is_none()
+        let can_begin = self.import().is_none()
             && id.to == self.cluster
             && self.moves.last_import < id.number
             && !slots.is_empty()
-            && slots.iter().all(|slot| self.may_import(*slot, &id.from));
-        if may_begin {
+            && slots.iter().all(|slot| self.can_import(*slot, &id.from));
+        if can_begin {
             self.moves.last_import = id.number;
             self.moves.import = Some(Import { id, slots, received: None });
             self.recompute_slot_states();
         }
-        may_begin
+        can_begin
     }
 
     /// Records that all data of the open import has arrived. `received` is the result of
-    /// [`Ownership::exported_slots`] at the source. Returns false if it names slots that are not
-    /// being imported.
+    /// [`Ownership::exported_slots`] at the source. Returns false if no import is waiting for data,
+    /// or if `received` names slots that are not being imported.
     pub fn complete_import(&mut self, received: Vec<(Slot, u32)>) -> bool {
         let is_importing = |(slot, _): &(Slot, u32)| {
             self.map.slots().contains(*slot) && self.slot_state(*slot) == SlotState::Importing
@@ -210,7 +215,7 @@ impl Ownership {
         true
     }
 
-    /// Gives up an import. If it is ready, call this only after the source has reported
+    /// Gives up an import. If the import is ready, call this only after the source has reported
     /// [`ExportState::Cancelled`] for this move. Returns whether anything has changed.
     pub fn discard(&mut self, id: &MoveId) -> bool {
         let Some(import) = self.moves.import.take_if(|import| import.id == *id) else {
@@ -227,7 +232,7 @@ impl Ownership {
         self.recompute_slot_states();
     }
 
-    fn may_import(&self, slot: Slot, from: &MemberId) -> bool {
+    fn can_import(&self, slot: Slot, from: &MemberId) -> bool {
         self.map.target(slot).is_some_and(|target| target.id == self.cluster)
             && self.slot_state(slot) == SlotState::Elsewhere
             && self.owner(slot).0.id == *from
@@ -264,30 +269,30 @@ impl Ownership {
     }
 
     /// Begins to export the `wanted` slots that are allowed to move, or cancels the move if there
-    /// are none. `epoch` is the epoch of the destination's map. Does nothing if this cluster's map
-    /// is older and does not plan the move yet. Also does nothing if the request is so old that
-    /// this cluster may have forgotten the move. `lease_of` returns the id of a lease that keeps a
-    /// slot from moving, if there is one.
+    /// are none. `destination_epoch` is the epoch of the destination's map. Does nothing if this
+    /// cluster's map is older and does not plan the move yet. Also does nothing if the move is
+    /// already known, or is so old that this cluster might have forgotten it. `blocking_lease_of`
+    /// returns the id of a lease that keeps a slot from moving, if there is one.
     pub fn begin_export(
         &mut self,
         id: &MoveId,
         wanted: &[Slot],
-        epoch: Epoch,
-        lease_of: impl Fn(Slot) -> Option<u64>,
+        destination_epoch: Epoch,
+        blocking_lease_of: impl Fn(Slot) -> Option<u64>,
     ) {
-        let may_export = |slot: &Slot| {
+        let can_export = |slot: &Slot| {
             self.map.target(*slot).is_some_and(|target| target.id == id.to)
                 && self.slot_state(*slot).is_served()
                 && !self.moves.unpublished.contains_key(slot)
         };
-        let mut slots: Vec<Slot> = wanted.iter().copied().filter(may_export).collect();
-        let may_be_repeated =
-            self.export_state(id).is_some() || epoch < self.moves.exports_known_since;
-        if may_be_repeated || (slots.is_empty() && self.map.epoch() < epoch) {
+        let mut slots: Vec<Slot> = wanted.iter().copied().filter(can_export).collect();
+        let might_be_duplicate =
+            self.export_state(id).is_some() || destination_epoch < self.moves.exports_known_since;
+        if might_be_duplicate || (slots.is_empty() && self.map.epoch() < destination_epoch) {
             return;
         }
-        let lease = slots.iter().find_map(|slot| lease_of(*slot));
-        slots.retain(|slot| lease_of(*slot).is_none());
+        let lease = slots.iter().find_map(|slot| blocking_lease_of(*slot));
+        slots.retain(|slot| blocking_lease_of(*slot).is_none());
         slots.sort_unstable();
         slots.dedup();
         let state = match slots.is_empty() {
@@ -308,13 +313,16 @@ impl Ownership {
     }
 
     /// Gives the frozen slots of a move to the destination. Call this only after the destination
-    /// has reported that it is ready. `revision` is passed on to the destination.
+    /// has reported that it is ready. `revision` is the revision of the source's store, which the
+    /// destination reads from [`ExportState::Released`].
     pub fn release(&mut self, id: &MoveId, revision: u64) {
         let exported = self.exported_slots(id);
-        let frozen = self.open_export_mut(id).filter(|export| export.state == ExportState::Frozen);
-        let Some(export) = frozen else {
-            // Either the move has ended, and `cancel` does nothing, or this cluster was restored
-            // from a backup that was taken before the freeze.
+        let frozen_export =
+            self.open_export_mut(id).filter(|export| export.state == ExportState::Frozen);
+        let Some(export) = frozen_export else {
+            // The slots are not frozen. If the move has ended, `cancel` does nothing. Otherwise
+            // this cluster was restored from a backup taken before the freeze, and cancels the
+            // move.
             return self.cancel(id, CancelReason::NotPlanned);
         };
         export.end(ExportState::Released { revision });

@@ -24,8 +24,8 @@ use crate::slots::{Slot, slot_hash};
 /// every quote escaped, and an unpublished owner for each slot.
 pub const OWNERSHIP_BYTES_MAX: usize = 32 << 20;
 
-/// The slots of a shard map that one cluster serves. A cluster that is not a member of the map
-/// serves no slots: it is about to be added, or was removed.
+/// The slots of a shard map that one cluster serves. A cluster that is not a member of the map (it
+/// is about to be added, or was removed) serves no slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     pub(crate) cluster: MemberId,
@@ -35,6 +35,7 @@ pub struct Ownership {
     slots: Vec<SlotState>,
     /// The number of slots in each state.
     counts: [usize; SlotState::ALL.len()],
+    /// The cached value of [`Ownership::slots_digest`].
     slots_digest: u64,
 }
 
@@ -44,16 +45,16 @@ pub(crate) struct MoveRecords {
     /// The owner and the slot epoch of each slot whose move from or to this cluster is not in the
     /// map yet. The owner is a member of the map.
     pub unpublished: BTreeMap<Slot, (MemberId, u32)>,
-    /// Slots in which this cluster may have outdated keys that it has to drop.
+    /// Slots in which this cluster might still have outdated keys. Those keys have to be dropped.
     pub leftovers: BTreeSet<Slot>,
     /// The number of the last import that was begun.
     pub last_import: u64,
     pub import: Option<Import>,
     /// For each destination, the last export to that destination.
     pub exports: BTreeMap<MemberId, Export>,
-    /// When a map removes a member, its entry in `exports` is dropped. This is the epoch of the
-    /// last map that dropped an entry. A request with an older epoch may belong to a finished move
-    /// that this cluster no longer remembers.
+    /// When a map removes a member, that member's entry in `exports` is dropped. This is the epoch
+    /// of the last map that dropped an entry. A request with an older epoch may belong to a
+    /// finished move that this cluster no longer remembers.
     #[serde(default)]
     pub exports_known_since: Epoch,
 }
@@ -107,20 +108,20 @@ impl SlotState {
     }
 }
 
-/// Why a cluster refuses a shard map. The map it has stays in force.
+/// Why a cluster refuses a shard map. The cluster keeps its current map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapRefused {
     /// The map is invalid, or cannot replace the one in force.
     Invalid(ShardMapError),
     /// The cluster name in the request differs from the name in the cluster's log.
-    OtherName {
+    WrongClusterName {
         /// The name in its log.
         ours: MemberId,
         /// The name in the request.
         theirs: MemberId,
     },
     /// The cluster has no map yet, and holds keys in slots that belong to other clusters.
-    HoldsKeys {
+    HoldsForeignKeys {
         /// The number of keys in those slots.
         keys: u64,
     },
@@ -130,12 +131,12 @@ impl fmt::Display for MapRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             MapRefused::Invalid(error) => error.fmt(f),
-            MapRefused::OtherName { ours, theirs } => write!(
+            MapRefused::WrongClusterName { ours, theirs } => write!(
                 f,
                 "this cluster is called {ours} in its log, not {theirs}; start its nodes with \
                  --cluster-name {ours}"
             ),
-            MapRefused::HoldsKeys { keys } => {
+            MapRefused::HoldsForeignKeys { keys } => {
                 let noun = if *keys == 1 { "key" } else { "keys" };
                 write!(
                     f,
@@ -153,9 +154,9 @@ impl std::error::Error for MapRefused {}
 impl Ownership {
     /// Returns the ownership of `cluster` after it installs `map` in place of `current`; `Ok(None)`
     /// if `map` is already in force. A cluster without a `current` map has served every slot so
-    /// far, so its first map is refused if the cluster would lose keys. `count_keys` is called only
-    /// for this check: it receives one flag per slot, and returns the number of keys in the flagged
-    /// slots.
+    /// far, so its first map is refused if the cluster would lose keys. Only this check calls
+    /// `count_keys`, which receives one flag per slot, and returns the number of keys in the
+    /// flagged slots.
     ///
     /// # Errors
     /// Why the map is refused.
@@ -167,13 +168,18 @@ impl Ownership {
     ) -> Result<Option<Ownership>, MapRefused> {
         let Some(current) = current else {
             let first = Ownership::new(cluster.clone(), map, MoveRecords::default());
-            let lost: Vec<bool> = first.slots.iter().map(|state| !state.is_served()).collect();
-            let keys = if lost.contains(&true) { count_keys(&lost) } else { 0 };
-            return if keys == 0 { Ok(Some(first)) } else { Err(MapRefused::HoldsKeys { keys }) };
+            let is_slot_lost: Vec<bool> =
+                first.slots.iter().map(|state| !state.is_served()).collect();
+            let keys = if is_slot_lost.contains(&true) { count_keys(&is_slot_lost) } else { 0 };
+            return if keys == 0 {
+                Ok(Some(first))
+            } else {
+                Err(MapRefused::HoldsForeignKeys { keys })
+            };
         };
         if current.cluster != *cluster {
             let (ours, theirs) = (current.cluster.clone(), cluster.clone());
-            return Err(MapRefused::OtherName { ours, theirs });
+            return Err(MapRefused::WrongClusterName { ours, theirs });
         }
         let mut newer = ShardMap::clone(&current.map);
         let is_newer = newer.replace(map).map_err(MapRefused::Invalid)?;
@@ -194,21 +200,23 @@ impl Ownership {
             if owner != me && (is_published || is_owner_gone) {
                 leftovers.insert(*slot);
             }
+            // The new owner was removed before the move was published, so take the slot back.
             if !is_published && is_owner_gone {
                 (*owner, *slot_epoch) = (me.clone(), slot_epoch.saturating_add(1));
             }
             !is_published
         });
-        // Normally we release a slot before the map shows its new owner. The new map can assign a
-        // slot that we still serve to another cluster only if this cluster was declared lost
-        // (`ShardMap::forget`), or was restored from a backup taken before the slot moved.
-        let is_taken = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
-        let taken: Vec<Slot> = map.slots().all().filter(is_taken).collect();
-        next.moves.leftovers.extend(taken);
+        // Normally we release a slot before the map shows its new owner. There are two exceptions:
+        // this cluster was declared lost (`ShardMap::forget`), or it was restored from a backup
+        // taken before the slot moved. Then we drop our keys in the slot.
+        let is_reassigned = |slot: &Slot| self.slot_state(*slot).is_served() && !next.owns(*slot);
+        let reassigned_slots: Vec<Slot> = map.slots().all().filter(is_reassigned).collect();
+        next.moves.leftovers.extend(reassigned_slots);
 
         let is_planned = |slots: &[Slot], from: &MemberId, to: &MemberId| {
-            let is = |member: Option<&Member>, id: &MemberId| member.is_some_and(|it| it.id == *id);
-            slots.iter().all(|slot| is(map.owner(*slot), from) && is(map.target(*slot), to))
+            let has_id =
+                |member: Option<&Member>, id: &MemberId| member.is_some_and(|it| it.id == *id);
+            slots.iter().all(|slot| has_id(map.owner(*slot), from) && has_id(map.target(*slot), to))
         };
         if next.moves.exports.keys().any(|to| map.member(to).is_none()) {
             next.moves.exports_known_since = map.epoch();
@@ -221,11 +229,11 @@ impl Ownership {
         }
         // Once an import is ready, the source may have released the slots. Then only the source can
         // say how the move ends, unless one of the two clusters has left the map.
-        let is_over = |import: &mut Import| match import.is_ready() {
+        let must_abandon = |import: &mut Import| match import.is_ready() {
             true => !is_member || map.member(&import.id.from).is_none(),
             false => !is_planned(&import.slots, &import.id.from, me),
         };
-        if let Some(import) = next.moves.import.take_if(is_over) {
+        if let Some(import) = next.moves.import.take_if(must_abandon) {
             next.moves.leftovers.extend(import.slots);
         }
         next.recompute_slot_states();
@@ -252,8 +260,8 @@ impl Ownership {
         self.map.members().iter().filter(|member| member.id != self.cluster)
     }
 
-    /// Whether other clusters may own keys.
-    pub fn is_shared(&self) -> bool {
+    /// Whether the map has a member besides this cluster.
+    pub fn has_other_clusters(&self) -> bool {
         self.others().next().is_some()
     }
 
@@ -265,14 +273,14 @@ impl Ownership {
 
     /// The state of a key's slot in this cluster.
     #[inline]
-    pub fn state_of(&self, key: &[u8]) -> SlotState {
+    pub fn state_of_key(&self, key: &[u8]) -> SlotState {
         self.slot_state(self.map.slot(key))
     }
 
     /// Whether this cluster answers reads of a key.
     #[inline]
     pub fn serves(&self, key: &[u8]) -> bool {
-        self.state_of(key).is_served()
+        self.state_of_key(key).is_served()
     }
 
     /// The number of slots that are in `state`.
@@ -285,14 +293,15 @@ impl Ownership {
         SlotState::ALL.into_iter().filter(|it| it.is_served()).map(|it| self.count(it)).sum()
     }
 
-    /// Whether this cluster may have keys in slots that it does not serve. Clients must not see
+    /// Whether this cluster might have keys in slots that it does not serve. Clients must not see
     /// such keys.
-    pub fn may_hide_keys(&self) -> bool {
+    pub fn may_have_hidden_keys(&self) -> bool {
         self.slots_serving() + self.count(SlotState::Elsewhere) < self.slots.len()
     }
 
     /// The wrapping sum of the hashes of the slots that this cluster serves. If the sums of several
-    /// clusters add up to [`Ownership::digest_of_all_slots`], they serve each slot exactly once.
+    /// clusters add up to [`Ownership::digest_of_all_slots`], those clusters together serve each
+    /// slot exactly once.
     pub fn slots_digest(&self) -> u64 {
         self.slots_digest
     }
@@ -309,7 +318,7 @@ impl Ownership {
             Some((owner, slot_epoch)) => self.map.member(owner).zip(Some(*slot_epoch)),
             None => self.map.owner(slot).zip(self.map.slot_epoch(slot)),
         };
-        known.expect("the slot exists, and its owner is a member")
+        known.expect("the slot does not exist, or its owner is not a member")
     }
 
     /// The redirect for a client that asks this cluster for a key that another cluster owns; `None`
@@ -328,13 +337,13 @@ impl Ownership {
 
     /// The slots that this cluster owns although its map does not show that yet, each with its slot
     /// epoch. The coordinator (the map's first member) passes them to [`ShardMap::publish`].
-    pub fn gained_slots(&self) -> Vec<(Slot, u32)> {
+    pub fn unpublished_own_slots(&self) -> Vec<(Slot, u32)> {
         let ours = self.moves.unpublished.iter().filter(|(_, (owner, _))| *owner == self.cluster);
         ours.map(|(slot, (_, slot_epoch))| (*slot, *slot_epoch)).collect()
     }
 
-    /// As JSON, on one line: `cluster`, `map` (the map's JSON as a string), `moves`. Equal
-    /// ownerships give equal texts.
+    /// Returns one line of JSON with the fields `cluster`, `map` (the map's JSON as a string),
+    /// `moves`. Equal ownerships give equal texts.
     pub fn to_json(&self) -> String {
         let (cluster, moves) = (self.cluster.clone(), self.moves.clone());
         let text = OwnershipText { cluster, map: self.map.to_json(), moves };

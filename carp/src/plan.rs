@@ -1,4 +1,5 @@
-//! Computes which member should own which slot: exact quotas, met with the fewest possible moves.
+//! Computes which member should own which slot (hash bucket of keys). Each member gets an exact
+//! number of slots, its quota, and as few slots as possible move.
 //!
 //! 1. The quota of a member (cluster) is its share of the slots by weight, rounded down. The slots
 //!    that are left go one by one to the members with the largest remainders.
@@ -41,8 +42,8 @@ pub enum PlanError {
     AlreadyMember(MemberId),
     /// No active member would be left to own the slots.
     NoActiveMember,
-    /// The member still owns slots, or slots are planned to move to it. It has to be drained first.
-    StillOwns {
+    /// The member has to be drained first: it still owns slots, or slots are planned to move to it.
+    StillOwnsSlots {
         /// The member.
         id: MemberId,
         /// The number of those slots.
@@ -53,7 +54,7 @@ pub enum PlanError {
     /// The map would have more than [`crate::shard_map::MEMBERS_MAX`] members.
     TooManyMembers,
     /// The plan was made for a map with another name.
-    OtherMap {
+    WrongMapName {
         /// The name of the map the plan was made for.
         planned: String,
         /// The name of this map.
@@ -79,7 +80,7 @@ impl fmt::Display for PlanError {
             PlanError::NoActiveMember => {
                 write!(f, "no active member would be left to own the slots; add one first")
             }
-            PlanError::StillOwns { id, slots } => write!(
+            PlanError::StillOwnsSlots { id, slots } => write!(
                 f,
                 "cluster {id} still owns {slots} slots, counting those planned to move to it; \
                  drain it first and wait for the moves, or forget it if it is lost for good"
@@ -88,7 +89,7 @@ impl fmt::Display for PlanError {
             PlanError::TooManyMembers => {
                 write!(f, "a shard map has at most {} members", crate::shard_map::MEMBERS_MAX)
             }
-            PlanError::OtherMap { planned, ours } => {
+            PlanError::WrongMapName { planned, ours } => {
                 write!(f, "the plan was made for the shard map \"{planned}\", not for \"{ours}\"")
             }
             PlanError::Stale { planned, now } => {
@@ -189,10 +190,11 @@ pub fn compare_members(before: Option<&ShardMap>, after: &ShardMap) -> Vec<Membe
     members.chain(removed.map(|member| (member, "removed"))).map(comparison).collect()
 }
 
-/// The number of slots that each contender (member) should own. `held` lists how many slots each
-/// member owns now. The quotas add up to the number of slots, or are all 0 if every weight is 0.
-pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> Vec<usize> {
-    assert_eq!(contenders.len(), held.len(), "`held` has one count per contender");
+/// The number of slots that each contender (member) should own. `owned_counts` lists how many slots
+/// each member owns now. The quotas add up to the number of slots, or are all 0 if every weight is
+/// 0.
+pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], owned_counts: &[usize]) -> Vec<usize> {
+    assert_eq!(contenders.len(), owned_counts.len(), "there must be one count per contender");
     let total: u64 = contenders.iter().map(|one| u64::from(one.weight)).sum();
     if total == 0 {
         return vec![0; contenders.len()];
@@ -207,7 +209,7 @@ pub fn quotas(slots: SlotBits, contenders: &[Contender<'_>], held: &[usize]) -> 
     let mut order: Vec<usize> = (0..contenders.len()).collect();
     order.sort_by_key(|&at| {
         let remainder = slots_times_weight(contenders[at].weight) % total;
-        let is_above_quota = quotas[at] < held[at];
+        let is_above_quota = quotas[at] < owned_counts[at];
         (std::cmp::Reverse(remainder), !is_above_quota, contenders[at].id)
     });
     // There are fewer remaining slots than non-zero remainders, so a contender of weight 0 never
@@ -229,7 +231,7 @@ pub fn assign(
     owners: &[Option<u16>],
     contenders: &[Contender<'_>],
 ) -> Option<Vec<u16>> {
-    assert_eq!(owners.len(), slots.count(), "one entry for each slot");
+    assert_eq!(owners.len(), slots.count(), "`owners` must have one entry for each slot");
     let mut held: Vec<Vec<Slot>> = vec![Vec::new(); contenders.len()];
     for (slot, owner) in slots.all().zip(owners) {
         if let Some(owner) = owner {
@@ -244,26 +246,26 @@ pub fn assign(
 
     let mut owners = owners.to_vec();
     for (at, contender) in contenders.iter().enumerate() {
-        for slot in surplus(contender, &held[at], quotas[at]) {
+        for slot in surplus_slots(contender, &held[at], quotas[at]) {
             owners[usize::from(slot.0)] = None;
             counts[at] -= 1;
         }
     }
-    let filled = slots.all().zip(owners).map(|(slot, owner)| {
+    let new_owners = slots.all().zip(owners).map(|(slot, owner)| {
         owner.unwrap_or_else(|| {
-            let below = (0..contenders.len()).filter(|at| counts[*at] < quotas[*at]);
-            let new_owner = best(slot, contenders, below)
+            let below_quota = (0..contenders.len()).filter(|at| counts[*at] < quotas[*at]);
+            let new_owner = best(slot, contenders, below_quota)
                 .expect("the quotas add up to the number of slots, so a member is below its quota");
             counts[new_owner] += 1;
             new_owner as u16
         })
     });
-    Some(filled.collect())
+    Some(new_owners.collect())
 }
 
 /// The slots that a member above its quota gives up: those with the highest cost. Of two slots with
 /// equal cost it gives up the one with the larger number.
-fn surplus(contender: &Contender<'_>, held: &[Slot], quota: usize) -> Vec<Slot> {
+fn surplus_slots(contender: &Contender<'_>, held: &[Slot], quota: usize) -> Vec<Slot> {
     if held.len() <= quota {
         return Vec::new();
     }

@@ -1,11 +1,12 @@
 //! The client's copy of the shard map, corrected by redirects.
 //!
 //! A client sends each request to the owner that its copy names, together with the epoch (version)
-//! of the copy. A cluster that does not own the slot answers with a redirect ([`Moved`]). The
-//! router then changes that one slot, but only if the redirect has a higher slot epoch (the number
-//! of owners that the slot has had) than the router has recorded. So two clusters with outdated
-//! maps that point at each other cannot send a client in circles. Safety does not depend on any of
-//! this: the owner checks each request itself, and an outdated copy costs one redirect.
+//! of the copy. A cluster that does not own the key's slot (hash bucket) answers with a redirect
+//! ([`Moved`]). The router then changes that one slot, but only if the redirect has a higher slot
+//! epoch (the number of owners that the slot has had) than the router has recorded. So two clusters
+//! with outdated maps that point at each other cannot send a client in circles. Safety does not
+//! depend on the router: each cluster checks that it owns the requested key, so an outdated copy
+//! only costs a redirect.
 //!
 //! The router uses no clock and no socket. The caller fetches the map; [`Router::needs_refresh`]
 //! returns whether an answer has shown that a newer map exists.
@@ -13,11 +14,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::json::ShardMapError;
-use crate::shard_map::{Epoch, MEMBERS_MAX, MemberId, ShardMap, URLS_MAX, is_url};
+use crate::shard_map::{Epoch, MEMBERS_MAX, MemberId, ShardMap, URLS_MAX, is_valid_url};
 use crate::slots::Slot;
 
 /// The maximum length of a redirect as JSON, in bytes.
-pub const MOVED_BYTES_MAX: usize = 8 << 10;
+pub const REDIRECT_BYTES_MAX: usize = 8 << 10;
 
 /// A redirect: a cluster that does not own a slot names the owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -35,7 +36,7 @@ pub struct Moved {
 }
 
 impl Moved {
-    /// Reads a redirect. `None` if the text is invalid or longer than [`MOVED_BYTES_MAX`].
+    /// Reads a redirect. `None` if the text is invalid or longer than [`REDIRECT_BYTES_MAX`].
     ///
     /// ```
     /// let text = br#"{"slot":7,"owner":"two","slot_epoch":2,"epoch":5,"urls":["http://two:1"]}"#;
@@ -50,16 +51,16 @@ impl Moved {
             epoch: Epoch,
             urls: Vec<String>,
         }
-        if MOVED_BYTES_MAX < text.len() {
+        if REDIRECT_BYTES_MAX < text.len() {
             return None;
         }
         let Text { slot, owner, slot_epoch, epoch, urls } = serde_json::from_slice(text).ok()?;
-        let urls_are_valid = urls.len() <= URLS_MAX && urls.iter().all(|url| is_url(url));
+        let urls_are_valid = urls.len() <= URLS_MAX && urls.iter().all(|url| is_valid_url(url));
         let owner = MemberId::new(owner).filter(|_| urls_are_valid)?;
         Some(Moved { slot, owner, slot_epoch, epoch, urls })
     }
 
-    /// As JSON, on one line.
+    /// Returns the redirect as one line of JSON.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("strings and numbers always serialize")
     }
@@ -135,19 +136,19 @@ impl Router {
     /// request there. Returns false if the redirect is not newer than the copy, or its slot does
     /// not exist: fetch the map before trying again.
     pub fn on_redirect(&mut self, moved: &Moved) -> bool {
-        self.on_epoch(moved.epoch);
+        self.note_server_epoch(moved.epoch);
         let at = usize::from(moved.slot.0);
         if self.slot_epochs.get(at).is_none_or(|ours| moved.slot_epoch <= *ours) {
             return false;
         }
-        let Some(index) = self.owner_index(&moved.owner, &moved.urls) else { return false };
+        let Some(index) = self.find_or_add_owner(&moved.owner, &moved.urls) else { return false };
         self.slot_owners[at] = index;
         self.slot_epochs[at] = moved.slot_epoch;
         true
     }
 
     /// Records the map epoch from a server's answer.
-    pub fn on_epoch(&mut self, epoch: Epoch) {
+    pub fn note_server_epoch(&mut self, epoch: Epoch) {
         self.newest_epoch = self.newest_epoch.max(epoch);
     }
 
@@ -169,8 +170,8 @@ impl Router {
 
     /// Replaces the copy with a freshly fetched map, but keeps redirects that are newer than that
     /// map. Returns false if the fetched map equals the copy. An error leaves the copy as it is.
-    /// Every call resets the largest epoch seen in answers, so that clients do not keep asking for
-    /// a map that no cluster has.
+    /// Every call forgets the largest epoch seen in answers (see [`Router::needs_refresh`]), so
+    /// that one wrong epoch in an answer cannot make the client fetch the map forever.
     pub fn update(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         self.newest_epoch = self.map.epoch;
         if !self.map.replace(newer)? {
@@ -182,8 +183,8 @@ impl Router {
             if old.slot_epochs[at] <= self.slot_epochs[at] {
                 continue;
             }
-            let redirected = &old.owners[usize::from(old.slot_owners[at])];
-            if let Some(index) = self.owner_index(&redirected.id, &redirected.urls) {
+            let redirect_owner = &old.owners[usize::from(old.slot_owners[at])];
+            if let Some(index) = self.find_or_add_owner(&redirect_owner.id, &redirect_owner.urls) {
                 self.slot_owners[at] = index;
                 self.slot_epochs[at] = old.slot_epochs[at];
             }
@@ -205,7 +206,7 @@ impl Router {
     /// own members keep the URLs listed in the map, if it lists any; other owners get the URLs of
     /// the latest redirect. `None` if there are too many owners: the caller must then fetch a newer
     /// map.
-    fn owner_index(&mut self, id: &MemberId, urls: &[String]) -> Option<u16> {
+    fn find_or_add_owner(&mut self, id: &MemberId, urls: &[String]) -> Option<u16> {
         let known = self.owners.iter().position(|owner| owner.id == *id);
         let index = match known {
             Some(index) => index,

@@ -7,7 +7,8 @@
 //! [`crate::plan`], because the ranking alone would load the members unevenly.
 //!
 //! XXH64 is fast and mixes well, but it uses no secret: whoever can choose keys can put all of them
-//! into one slot. Each shard map names its scheme, so a later scheme can use a keyed hash.
+//! into one slot. Each shard map names its placement algorithm ([`SCHEME`]), so a later scheme can
+//! use a keyed hash.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -82,7 +83,7 @@ impl SlotBits {
     #[inline]
     pub fn slot_of(self, key: &[u8], seed: u64) -> Slot {
         let hash = XxHash64::oneshot(seed, hashed_part(key));
-        // The top bits, at most 16 of them.
+        // The slot is the top bits of the hash. There are at most 16, so the cast loses nothing.
         Slot((hash >> (64 - u32::from(self.0))) as u16)
     }
 }
@@ -150,16 +151,16 @@ pub fn neg_log2(draw: u64) -> u64 {
     (64 << FRACTION_BITS) - (u64::from(exponent) << FRACTION_BITS | fraction)
 }
 
-/// A lower bound of [`neg_log2`], at most 0.0863 below it. This function is fast, because it
-/// approximates the logarithm of the mantissa by a straight line, and subtracts the largest error
-/// of that line.
+/// A lower bound of [`neg_log2`], at most 0.0863 below the exact value. This function is fast,
+/// because it approximates the logarithm of the mantissa by a straight line, and subtracts the
+/// largest error of that line.
 fn neg_log2_lower_bound(draw: u64) -> u64 {
     // max(log2(x) - (x - 1)) for 1 <= x <= 2 is 0.08607.
     const LINE_ERROR_MAX: u64 = (863 << FRACTION_BITS) / 10_000;
     let draw = draw.max(1);
     let zeros = draw.leading_zeros();
-    let line = (draw << zeros << 1) >> (64 - FRACTION_BITS);
-    (u64::from(zeros + 1) << FRACTION_BITS).saturating_sub(line + LINE_ERROR_MAX)
+    let linear_estimate = (draw << zeros << 1) >> (64 - FRACTION_BITS);
+    (u64::from(zeros + 1) << FRACTION_BITS).saturating_sub(linear_estimate + LINE_ERROR_MAX)
 }
 
 /// A member that competes for a slot.
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_is_the_first_of_the_rank() {
+    fn best_returns_the_contender_that_rank_puts_first() {
         let names: Vec<String> = (0..20).map(|number| format!("cluster-{number}")).collect();
         let weights = [1, 1, 2, 7, 0, WEIGHT_MAX, 1000];
         for weight_count in 1..=7 {
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_products_fit() {
+    fn comparing_the_largest_costs_and_weights_does_not_overflow() {
         let heavy = Contender::new("heavy", WEIGHT_MAX);
         let other = Contender::new("other", WEIGHT_MAX);
         assert_eq!(compare((&heavy, 1 << 38), (&other, 1 << 38)), Ordering::Less);

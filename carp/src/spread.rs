@@ -197,9 +197,9 @@ fn upper_gamma(a: f64, x: f64) -> f64 {
         let step = f64::from(step);
         let factor = -step * (step - a);
         b += 2.0;
-        let guard = |value: f64| if value.abs() < tiny { tiny } else { value };
-        d = 1.0 / guard(factor * d + b);
-        c = guard(b + factor / c);
+        let avoid_zero = |value: f64| if value.abs() < tiny { tiny } else { value };
+        d = 1.0 / avoid_zero(factor * d + b);
+        c = avoid_zero(b + factor / c);
         fraction *= d * c;
         if (d * c - 1.0).abs() < f64::EPSILON {
             break;
@@ -215,11 +215,12 @@ fn ln_gamma(x: f64) -> f64 {
         shift += x.ln();
         x += 1.0;
     }
-    let inverse = 1.0 / (x * x);
+    let inverse_square = 1.0 / (x * x);
     let series = (1.0 / 12.0
-        - inverse
+        - inverse_square
             * (1.0 / 360.0
-                - inverse * (1.0 / 1260.0 - inverse * (1.0 / 1680.0 - inverse / 1188.0))))
+                - inverse_square
+                    * (1.0 / 1260.0 - inverse_square * (1.0 / 1680.0 - inverse_square / 1188.0))))
         / x;
     (x - 0.5) * x.ln() - x + 0.5 * (2.0 * std::f64::consts::PI).ln() + series - shift
 }
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn without_counts_or_weights_there_is_no_spread() {
+    fn empty_zero_or_mismatched_inputs_give_none() {
         for (counts, weights) in
             [(&[][..], &[][..]), (&[0, 0], &[1, 1]), (&[5], &[0]), (&[1, 2], &[1])]
         {

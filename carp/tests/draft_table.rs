@@ -21,7 +21,7 @@ fn valid_table() -> MembershipTable {
 fn error_after_replacing(from: &str, to: &str) -> TableError {
     let text = format!("{HEAD}{MEMBER}");
     assert!(text.contains(from), "{from}");
-    parse(&text.replacen(from, to, 1)).expect_err("the changed table is invalid")
+    parse(&text.replacen(from, to, 1)).expect_err("the invalid table was accepted")
 }
 
 #[test]
@@ -61,16 +61,16 @@ fn errors_name_line_and_field() {
 }
 
 #[test]
-fn a_table_routes_by_its_load_factors_also_to_members_that_are_down() {
+fn the_array_uses_load_factors_and_includes_members_that_are_down() {
     let two = MEMBER.replace("one", "two").replace("UP 100", "DOWN 300");
     let draft = parse(&format!("{HEAD}{MEMBER}{two}")).unwrap().to_array().unwrap();
-    let x: Vec<f64> = draft.members().iter().map(|member| member.multiplier).collect();
-    assert_eq!(x, carp::draft::multipliers(&[1, 3]));
+    let multipliers: Vec<f64> = draft.members().iter().map(|member| member.multiplier).collect();
+    assert_eq!(multipliers, carp::draft::multipliers(&[1, 3]));
     assert_eq!(parse(HEAD).unwrap().to_array(), Err(DraftError::NoMembers));
 }
 
 #[test]
-fn texts_that_could_not_be_read_again_are_not_written() {
+fn a_table_that_could_not_be_parsed_back_is_not_written() {
     type Change = fn(&mut MembershipTable);
     let cases: [(&'static str, Change); 5] = [
         ("ArrayName", |table| table.array_name = "k\nv".into()),
@@ -119,7 +119,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(junk: Vec<u8>, at in 0..200usize, byte: u8) {
+    fn parsing_never_panics(junk: Vec<u8>, at in 0..200usize, byte: u8) {
         let _ = MembershipTable::parse(&junk);
         let mut text = format!("{HEAD}{MEMBER}").into_bytes();
         let at = at % text.len();

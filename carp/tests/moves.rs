@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const SLOTS: usize = 8;
+/// The state of a released export. All releases in this file use the arbitrary revision 7.
 const RELEASED: ExportState = ExportState::Released { revision: 7 };
 
 fn id(name: &str) -> MemberId {
@@ -27,9 +28,11 @@ fn first_ownership(name: &str, map: &ShardMap) -> Ownership {
 }
 
 /// Installs a map, unless it is outdated.
-fn install_if_newer(own: &mut Ownership, map: &ShardMap) {
-    if own.shard_map().epoch() < map.epoch() {
-        *own = Ownership::install(Some(own), own.cluster(), map.clone(), |_| 0).unwrap().unwrap();
+fn install_if_newer(ownership: &mut Ownership, map: &ShardMap) {
+    if ownership.shard_map().epoch() < map.epoch() {
+        *ownership = Ownership::install(Some(ownership), ownership.cluster(), map.clone(), |_| 0)
+            .unwrap()
+            .unwrap();
     }
 }
 
@@ -97,10 +100,13 @@ fn each_step_leads_to_the_next_state_and_repeating_a_step_changes_nothing() {
         assert_eq!((scenario.a.clone(), scenario.b.clone()), before, "after step {step}");
     }
     let (owner, slot_epoch) = scenario.a.owner(scenario.slot);
-    assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source knows more than its map");
-    let gained = scenario.b.gained_slots();
+    assert_eq!((&owner.id, slot_epoch), (&id("b"), 2), "the source does not know the new owner");
+    let gained = scenario.b.unpublished_own_slots();
     scenario.change_map(|map| assert!(map.publish(&id("b"), &gained)));
-    assert_eq!((scenario.states(), scenario.b.gained_slots()), ((Dropping, Serving), Vec::new()));
+    assert_eq!(
+        (scenario.states(), scenario.b.unpublished_own_slots()),
+        ((Dropping, Serving), Vec::new())
+    );
     scenario.a.finish_dropping();
     assert_eq!(scenario.states(), (Elsewhere, Serving));
 }
@@ -172,7 +178,7 @@ fn when_a_member_is_forgotten_the_other_one_serves_the_slot_and_keeps_only_curre
             let (mut survivor, lost) = if lost == "a" { (b, a) } else { (a, b) };
             let state = survivor.slot_state(slot);
             assert_eq!(state != SlotState::Dropping, keeps_keys, "{steps} steps");
-            assert!(steps < 5 || survivor.owner(slot).1 == 3, "the release has used slot epoch 2");
+            assert!(steps < 5 || survivor.owner(slot).1 == 3, "slot epoch 2 was not skipped");
             survivor.finish_dropping();
             assert_eq!((survivor.count(SlotState::Serving), lost.slots_serving()), (SLOTS, 0));
         }
@@ -181,7 +187,7 @@ fn when_a_member_is_forgotten_the_other_one_serves_the_slot_and_keeps_only_curre
 
 #[test]
 fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
-    for (steps, is_source, part, other) in [
+    for (steps, is_source, part, replacement) in [
         (2, true, "\"slots\":[", "\"slots\":[8,"),
         (2, true, "\"exports\":{\"b\"", "\"exports\":{\"x\""),
         (5, true, "[\"b\",2]", "[\"x\",2]"),
@@ -195,7 +201,8 @@ fn an_ownership_with_an_unknown_slot_or_member_is_refused() {
         let scenario = Scenario::after(steps);
         let text = if is_source { scenario.a } else { scenario.b }.to_json();
         assert!(text.contains(part), "{part} in {text}");
-        Ownership::from_json(text.replacen(part, other, 1).as_bytes()).expect_err(other);
+        Ownership::from_json(text.replacen(part, replacement, 1).as_bytes())
+            .expect_err(replacement);
     }
 }
 
@@ -219,9 +226,9 @@ struct Model {
     data: [[u32; SLOTS]; 4],
     is_lost: [bool; 4],
     /// The counter that each slot's owner must have; `None` after the slot was lost with a cluster.
-    written: [Option<u32>; SLOTS],
+    expected_data: [Option<u32>; SLOTS],
     /// All steps that were sent. Each may be delivered at any time, any number of times.
-    sent: Vec<(MoveId, Step)>,
+    sent_steps: Vec<(MoveId, Step)>,
 }
 
 fn index(id: &MemberId) -> usize {
@@ -235,8 +242,8 @@ impl Model {
             clusters: NAMES.map(|name| first_ownership(name, &first_map())),
             data: Default::default(),
             is_lost: [false; 4],
-            written: [Some(0); SLOTS],
-            sent: Vec::new(),
+            expected_data: [Some(0); SLOTS],
+            sent_steps: Vec::new(),
         }
     }
 
@@ -244,16 +251,19 @@ impl Model {
         self.maps.last().unwrap()
     }
 
-    fn living(&self) -> Vec<usize> {
-        (0..4).filter(|who| !self.is_lost[*who]).collect()
+    /// The indexes of the clusters that are not lost.
+    fn surviving_clusters(&self) -> Vec<usize> {
+        (0..4).filter(|cluster_index| !self.is_lost[*cluster_index]).collect()
     }
 
     fn serving_clusters(&self, slot: Slot) -> Vec<usize> {
-        let serves = |who: &usize| self.clusters[*who].slot_state(slot).is_served();
-        self.living().into_iter().filter(serves).collect()
+        let serves =
+            |cluster_index: &usize| self.clusters[*cluster_index].slot_state(slot).is_served();
+        self.surviving_clusters().into_iter().filter(serves).collect()
     }
 
-    /// Applies `change` to the newest map, and adds the result if it succeeded with a new epoch.
+    /// Applies `change` to the newest map, and appends the result to `maps` if `change` returned
+    /// true and the epoch has changed. Returns whether a map was appended.
     fn change_map(&mut self, change: impl FnOnce(&mut ShardMap) -> bool) -> bool {
         let mut map = self.newest().clone();
         let has_changed = change(&mut map) && map.epoch() != self.newest().epoch();
@@ -265,40 +275,44 @@ impl Model {
         self.change_map(|map| map.plan(change).and_then(|plan| map.start_plan(&plan)).is_ok())
     }
 
-    fn publish(&mut self, who: usize) {
-        let gained = self.clusters[who].gained_slots();
-        self.change_map(|map| map.publish(&id(NAMES[who]), &gained));
+    fn publish(&mut self, cluster_index: usize) {
+        let gained = self.clusters[cluster_index].unpublished_own_slots();
+        self.change_map(|map| map.publish(&id(NAMES[cluster_index]), &gained));
     }
 
     /// A member is removed only when it has the newest map and no slot is on its way to it.
-    fn remove(&mut self, who: usize) {
-        let own = &self.clusters[who];
-        let is_idle = own.import().is_none() && own.gained_slots().is_empty();
-        if is_idle && own.shard_map() == self.newest() && self.plan(Change::Remove(id(NAMES[who])))
+    fn remove(&mut self, cluster_index: usize) {
+        let ownership = &self.clusters[cluster_index];
+        let is_idle = ownership.import().is_none() && ownership.unpublished_own_slots().is_empty();
+        if is_idle
+            && ownership.shard_map() == self.newest()
+            && self.plan(Change::Remove(id(NAMES[cluster_index])))
         {
-            self.sent.retain(|(id, _)| index(&id.to) != who);
+            self.sent_steps.retain(|(id, _)| index(&id.to) != cluster_index);
         }
     }
 
     /// A member is forgotten only after it has failed, and after all completed moves are published.
-    fn forget(&mut self, who: usize) {
-        self.living().into_iter().for_each(|who| self.publish(who));
-        if self.change_map(|map| map.forget(&id(NAMES[who])).is_ok()) {
-            self.is_lost[who] = true;
-            self.sent.retain(|(id, _)| index(&id.from) != who && index(&id.to) != who);
+    fn forget(&mut self, cluster_index: usize) {
+        self.surviving_clusters().into_iter().for_each(|cluster_index| self.publish(cluster_index));
+        if self.change_map(|map| map.forget(&id(NAMES[cluster_index])).is_ok()) {
+            self.is_lost[cluster_index] = true;
+            self.sent_steps.retain(|(id, _)| {
+                index(&id.from) != cluster_index && index(&id.to) != cluster_index
+            });
             for slot in self.newest().slots().all() {
                 if self.serving_clusters(slot).is_empty() {
-                    self.written[usize::from(slot.0)] = None;
+                    self.expected_data[usize::from(slot.0)] = None;
                 }
             }
         }
     }
 
-    /// The next step that cluster `who` would take as a destination.
-    fn next_step(&self, who: usize) -> Option<(MoveId, Step)> {
-        let own = &self.clusters[who];
-        let Some(import) = own.import() else {
-            return own.next_import(2).map(|(id, slots)| (id, Step::Import(slots)));
+    /// The next step that cluster `cluster_index` would take as a destination.
+    fn next_step(&self, cluster_index: usize) -> Option<(MoveId, Step)> {
+        let ownership = &self.clusters[cluster_index];
+        let Some(import) = ownership.import() else {
+            return ownership.next_import(2).map(|(id, slots)| (id, Step::Import(slots)));
         };
         let from = Some(index(&import.id.from)).filter(|from| !self.is_lost[*from])?;
         let source = &self.clusters[from];
@@ -306,7 +320,7 @@ impl Model {
             (Some(ExportState::Cancelled(_)), _) => Step::Discard,
             (Some(ExportState::Released { .. }), _) => Step::Activate,
             (_, true) => Step::Release,
-            (None, _) => Step::Export(import.slots.clone(), own.shard_map().epoch()),
+            (None, _) => Step::Export(import.slots.clone(), ownership.shard_map().epoch()),
             (Some(ExportState::Exporting), _) => Step::Freeze,
             (Some(ExportState::Frozen), _) => {
                 Step::Complete(source.exported_slots(&import.id), self.data[from])
@@ -337,39 +351,41 @@ impl Model {
         }
     }
 
-    fn drop_keys(&mut self, who: usize) {
-        for (slot, data) in (0..).map(Slot).zip(&mut self.data[who]) {
-            if self.clusters[who].slot_state(slot) == SlotState::Dropping {
+    fn drop_keys(&mut self, cluster_index: usize) {
+        for (slot, data) in (0..).map(Slot).zip(&mut self.data[cluster_index]) {
+            if self.clusters[cluster_index].slot_state(slot) == SlotState::Dropping {
                 *data = 0;
             }
         }
-        self.clusters[who].finish_dropping();
+        self.clusters[cluster_index].finish_dropping();
     }
 
-    /// Applies one random event to cluster `who`. `kind` (0 to 99) selects the type of event, and
-    /// `number` (0 to 63) decides its details.
-    fn event(&mut self, kind: u8, who: usize, number: usize) {
-        let name = id(NAMES[who]);
+    /// Applies one random event to cluster `cluster_index`. `kind` (0 to 99) selects the type of
+    /// event, and `number` (0 to 63) decides its details.
+    fn event(&mut self, kind: u8, cluster_index: usize, number: usize) {
+        let name = id(NAMES[cluster_index]);
         match kind {
-            0..=2 => _ = self.plan(Change::Add(member(NAMES[who]))),
+            0..=2 => _ = self.plan(Change::Add(member(NAMES[cluster_index]))),
             3 => _ = self.plan(Change::Drain(name)),
             4 => _ = self.plan(Change::Weight(name, 1 + number as u32 % 4)),
-            5 if number < 16 => self.forget(who),
+            5 if number < 16 => self.forget(cluster_index),
             5 => _ = self.change_map(|map| (map.cancel_moves(), true).1),
-            6..=8 => self.remove(who),
-            9..=14 => self.publish(who),
-            15..=19 => self.drop_keys(who),
+            6..=8 => self.remove(cluster_index),
+            9..=14 => self.publish(cluster_index),
+            15..=19 => self.drop_keys(cluster_index),
             20..=34 => {
                 let at = self.maps.len().saturating_sub(1 + (number % 8).saturating_sub(4));
-                install_if_newer(&mut self.clusters[who], &self.maps[at]);
+                install_if_newer(&mut self.clusters[cluster_index], &self.maps[at]);
             }
-            35..=44 if !self.sent.is_empty() => {
-                let (id, step) = self.sent[self.sent.len() - 1 - number % self.sent.len()].clone();
+            35..=44 if !self.sent_steps.is_empty() => {
+                let (id, step) = self.sent_steps
+                    [self.sent_steps.len() - 1 - number % self.sent_steps.len()]
+                .clone();
                 self.take_step((id, if kind == 35 { Step::TimeOut } else { step }));
             }
             _ => {
-                let Some(step) = self.next_step(who) else { return };
-                self.sent.push(step.clone());
+                let Some(step) = self.next_step(cluster_index) else { return };
+                self.sent_steps.push(step.clone());
                 if !number.is_multiple_of(8) {
                     self.take_step(step);
                 }
@@ -382,11 +398,15 @@ impl Model {
         for (at, slot) in self.newest().slots().all().enumerate() {
             let servers = self.serving_clusters(slot);
             assert!(servers.len() <= 1, "slot {slot} is served by {servers:?}");
-            let Some(&who) = servers.first() else { continue };
-            let data = &mut self.data[who][at];
-            assert_eq!(*data, self.written[at].unwrap_or(*data), "slot {slot} has lost a write");
-            *data += u32::from(self.clusters[who].slot_state(slot) != SlotState::Frozen);
-            self.written[at] = Some(*data);
+            let Some(&cluster_index) = servers.first() else { continue };
+            let data = &mut self.data[cluster_index][at];
+            assert_eq!(
+                *data,
+                self.expected_data[at].unwrap_or(*data),
+                "slot {slot} has lost a write"
+            );
+            *data += u32::from(self.clusters[cluster_index].slot_state(slot) != SlotState::Frozen);
+            self.expected_data[at] = Some(*data);
         }
     }
 }
@@ -397,21 +417,21 @@ proptest! {
         events in prop::collection::vec((0..100u8, 0..4usize, 0..64usize), 0..500),
     ) {
         let mut model = Model::new();
-        for (kind, who, number) in events {
-            if !model.is_lost[who] {
-                model.event(kind, who, number);
+        for (kind, cluster_index, number) in events {
+            if !model.is_lost[cluster_index] {
+                model.event(kind, cluster_index, number);
                 model.check_and_write();
             }
         }
-        for own in &model.clusters {
-            prop_assert_eq!(Ownership::from_json(own.to_json().as_bytes()), Ok(own.clone()));
+        for ownership in &model.clusters {
+            prop_assert_eq!(Ownership::from_json(ownership.to_json().as_bytes()), Ok(ownership.clone()));
         }
         // No more faults: the clusters take turns until all moves have ended.
-        for who in model.living().repeat(60) {
-            install_if_newer(&mut model.clusters[who], model.maps.last().unwrap());
-            model.next_step(who).into_iter().for_each(|step| model.take_step(step));
-            model.publish(who);
-            model.drop_keys(who);
+        for cluster_index in model.surviving_clusters().repeat(60) {
+            install_if_newer(&mut model.clusters[cluster_index], model.maps.last().unwrap());
+            model.next_step(cluster_index).into_iter().for_each(|step| model.take_step(step));
+            model.publish(cluster_index);
+            model.drop_keys(cluster_index);
             model.check_and_write();
         }
         for slot in model.newest().slots().all() {

@@ -32,7 +32,7 @@ fn install(
 }
 
 fn installed(current: Option<&Ownership>, me: &str, map: &ShardMap) -> Ownership {
-    install(current, me, map).unwrap().expect("the map differs from the one in force")
+    install(current, me, map).unwrap().expect("the map was already installed")
 }
 
 #[test]
@@ -41,12 +41,12 @@ fn the_first_owners_of_a_map_serve_at_once() {
     let (a, b) = (installed(None, "a", &map), installed(None, "b", &map));
     assert_eq!((a.slots_serving(), b.slots_serving()), (8, 8));
     assert_eq!(a.slots_digest().wrapping_add(b.slots_digest()), a.digest_of_all_slots());
-    assert_eq!(installed(None, "c", &map).slots_serving(), 0, "c is not a member");
+    assert_eq!(installed(None, "c", &map).slots_serving(), 0, "a non-member serves slots");
     for slot in map.slots().all() {
         let serve = |own: &Ownership| own.slot_state(slot) == SlotState::Serving;
         assert!(serve(&a) != serve(&b));
     }
-    assert_eq!(install(Some(&a), "a", &map), Ok(None), "the map is already in force");
+    assert_eq!(install(Some(&a), "a", &map), Ok(None), "the same map was installed twice");
 }
 
 #[test]
@@ -54,14 +54,14 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
     let first = map(&["a", "b"]);
     let seven_keys = |_: &[bool]| 7;
     let refused = Ownership::install(None, &id("a"), first.clone(), seven_keys).unwrap_err();
-    assert_eq!(refused, MapRefused::HoldsKeys { keys: 7 });
+    assert_eq!(refused, MapRefused::HoldsForeignKeys { keys: 7 });
     assert!(refused.to_string().contains("7 keys"));
     let one_key_per_slot = |lost: &[bool]| lost.iter().filter(|is_lost| **is_lost).count() as u64;
     let refused = Ownership::install(None, &id("a"), first.clone(), one_key_per_slot).unwrap_err();
     assert_eq!(
         refused,
-        MapRefused::HoldsKeys { keys: 8 },
-        "only keys in slots of other clusters are counted"
+        MapRefused::HoldsForeignKeys { keys: 8 },
+        "only keys in slots of other clusters must be counted"
     );
 
     let a = installed(None, "a", &first);
@@ -69,7 +69,7 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
         br#"{"carp":2,"name":"kv","epoch":2,
             "members":[{"id":"a","urls":["http://x"]},{"id":"b"}]}"#,
     );
-    let not_called = |_: &[bool]| unreachable!("nothing is lost");
+    let not_called = |_: &[bool]| unreachable!("keys were counted although no slot is lost");
     let a =
         Ownership::install(Some(&a), &id("a"), urls_only.unwrap(), not_called).unwrap().unwrap();
     assert_eq!(a.shard_map().epoch(), Epoch(2));
@@ -81,7 +81,7 @@ fn a_map_with_a_wrong_name_or_epoch_is_refused() {
     let second = after_change(&first, Change::Weight(id("a"), 2));
     let a = installed(None, "a", &second);
     let (ours, theirs) = (id("a"), id("b"));
-    assert_eq!(install(Some(&a), "b", &second), Err(MapRefused::OtherName { ours, theirs }));
+    assert_eq!(install(Some(&a), "b", &second), Err(MapRefused::WrongClusterName { ours, theirs }));
     let older = ShardMapError::OlderEpoch { ours: Epoch(2), theirs: Epoch(1) };
     assert_eq!(install(Some(&a), "a", &first), Err(MapRefused::Invalid(older)));
     let a = installed(None, "a", &first);

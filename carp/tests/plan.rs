@@ -26,7 +26,7 @@ fn change(map: &mut ShardMap, change: Change) {
 }
 
 #[test]
-fn a_plan_says_what_moves() {
+fn a_plan_lists_the_slots_that_move() {
     let mut map = map(&["one", "two"]);
     let plan = map.plan(Change::Weight(id("two"), 3)).unwrap();
     let [only] = plan.moves() else { panic!("{:?}", plan.moves()) };
@@ -39,19 +39,19 @@ fn a_plan_says_what_moves() {
 #[test]
 fn impossible_changes_are_refused() {
     let mut map = map(&["one", "two"]);
-    let refused = |map: &ShardMap, change| map.plan(change).expect_err("the change is refused");
-    assert_eq!(refused(&map, Change::Drain(id("six"))), PlanError::UnknownMember(id("six")));
-    assert_eq!(refused(&map, Change::Add(member("two"))), PlanError::AlreadyMember(id("two")));
+    let error_of = |map: &ShardMap, change| map.plan(change).expect_err("the change was accepted");
+    assert_eq!(error_of(&map, Change::Drain(id("six"))), PlanError::UnknownMember(id("six")));
+    assert_eq!(error_of(&map, Change::Add(member("two"))), PlanError::AlreadyMember(id("two")));
     assert_eq!(
-        refused(&map, Change::Remove(id("two"))),
-        PlanError::StillOwns { id: id("two"), slots: 8 }
+        error_of(&map, Change::Remove(id("two"))),
+        PlanError::StillOwnsSlots { id: id("two"), slots: 8 }
     );
     assert_eq!(
-        refused(&map, Change::Weight(id("two"), 0)),
+        error_of(&map, Change::Weight(id("two"), 0)),
         PlanError::InvalidMember(MemberError::Weight { id: id("two"), weight: 0 })
     );
     change(&mut map, Change::Drain(id("one")));
-    assert_eq!(refused(&map, Change::Drain(id("two"))), PlanError::NoActiveMember);
+    assert_eq!(error_of(&map, Change::Drain(id("two"))), PlanError::NoActiveMember);
 }
 
 #[test]
@@ -64,7 +64,8 @@ fn setting_a_weight_reactivates_a_drained_member() {
     assert_eq!((map.members()[1].state, map.slot_counts()), (MemberState::Active, before));
 }
 
-/// Three equal members share 16 slots: the member that already owns the 16th slot keeps it.
+/// Three equal members get 5 of 16 slots each. The one slot that is left over stays with the member
+/// that already owns 6.
 #[test]
 fn no_slot_moves_because_of_a_remainder() {
     let contenders = ["one", "three", "two"].map(|name| Contender::new(name, 1));
@@ -113,7 +114,7 @@ fn a_plan_becomes_stale() {
 
     let members = vec![member("one"), member("two")];
     let mut other = ShardMap::with_members("other", SlotBits::new(4).unwrap(), 0, members).unwrap();
-    let other_map = PlanError::OtherMap { planned: "kv".into(), ours: "other".into() };
+    let other_map = PlanError::WrongMapName { planned: "kv".into(), ours: "other".into() };
     assert_eq!(other.apply_plan(&plan), Err(other_map));
 }
 

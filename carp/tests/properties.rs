@@ -87,7 +87,7 @@ proptest! {
     /// After any sequence of changes, every key has an active owner. Every plan moves as few slots
     /// as possible: only from members that own fewer slots afterwards to members that own more.
     #[test]
-    fn any_changes_keep_the_rules(
+    fn every_change_meets_the_quotas_with_the_fewest_moves(
         bits in 1..=10u8,
         seed: u64,
         weights in weights(),
@@ -104,7 +104,7 @@ proptest! {
                 Err(error) => {
                     let is_expected = matches!(
                         error,
-                        PlanError::NoActiveMember | PlanError::StillOwns { .. }
+                        PlanError::NoActiveMember | PlanError::StillOwnsSlots { .. }
                     );
                     prop_assert!(is_expected, "{change:?}: {error}");
                     continue;
@@ -141,7 +141,7 @@ proptest! {
             for key in &keys {
                 let route = map.route(key);
                 prop_assert_eq!(route.member.state, MemberState::Active);
-                prop_assert_eq!(route.slot, before.route(key).slot, "a key never leaves its slot");
+                prop_assert_eq!(route.slot, before.route(key).slot, "the slot of a key has changed");
             }
             // A plan is valid only for the epoch it was made for.
             prop_assert_eq!(
@@ -158,19 +158,19 @@ proptest! {
         }
     }
 
-    /// Adding a member to a new map, then draining and removing it, changes nothing but epochs,
-    /// unless adding it raised another member's quota. Rounding can do that, by one slot. Example:
-    /// of 512 slots, members of weight 436 and 3 own 509 and 3. When a member of weight 1 joins,
-    /// they own 507 and 4.
+    /// Adding a member to a new map, then draining and removing that member, changes only the
+    /// epochs. The test skips one exception: through rounding, the addition can raise another
+    /// member's quota (number of slots) by one. Example: of 512 slots, members of weight 436 and 3
+    /// own 509 and 3. When a member of weight 1 joins, they own 507 and 4.
     #[test]
     fn add_then_drain_gives_the_same_owners(
         bits in 4..=12u8,
         weights in weights(),
-        newcomer in weight(),
+        newcomer_weight in weight(),
     ) {
         let before = new_map(bits, 0, &weights);
         let mut map = before.clone();
-        let steps = [Change::Add(member(100, newcomer)), Change::Drain(id(100)), Change::Remove(id(100))];
+        let steps = [Change::Add(member(100, newcomer_weight)), Change::Drain(id(100)), Change::Remove(id(100))];
         for (at, change) in steps.into_iter().enumerate() {
             let plan = map.plan(change).unwrap();
             prop_assume!(at != 0 || plan.moves().iter().all(|it| it.to == id(100)));
@@ -201,11 +201,11 @@ proptest! {
         bits in 1..=16u8,
         seed: u64,
         weights in weights(),
-        newcomer in weight(),
+        newcomer_weight in weight(),
         keys in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 1..20),
     ) {
         let mut map = new_map(bits, seed, &weights);
-        for change in [Change::Add(member(100, newcomer)), Change::Drain(id(0))] {
+        for change in [Change::Add(member(100, newcomer_weight)), Change::Drain(id(0))] {
             let text = map.to_json();
             prop_assert_eq!(ShardMap::from_json(text.as_bytes()), Ok(map.clone()));
             let router = Router::new(ShardMap::from_json(text.as_bytes()).unwrap());

@@ -1,6 +1,6 @@
 //! The client's copy of the shard map: only newer redirects and newer maps change it.
 
-use carp::router::MOVED_BYTES_MAX;
+use carp::router::REDIRECT_BYTES_MAX;
 use carp::{
     Change, Epoch, Member, MemberId, Moved, Router, ShardMap, ShardMapError, Slot, SlotBits,
 };
@@ -30,7 +30,7 @@ fn map_with_new_owner() -> ShardMap {
     map
 }
 
-fn moved(map: &ShardMap, owner: &str, slot_epoch: u32, epoch: u64) -> Moved {
+fn redirect_to(map: &ShardMap, owner: &str, slot_epoch: u32, epoch: u64) -> Moved {
     let (owner, urls) = (id(owner), url(owner));
     Moved { slot: map.slot(KEY), owner, slot_epoch, epoch: Epoch(epoch), urls }
 }
@@ -42,7 +42,7 @@ fn a_redirect_changes_one_slot_and_asks_for_a_newer_copy() {
     assert_eq!((router.route(KEY).owner, router.needs_refresh()), (&id("one"), false));
     assert_eq!((router.etag(), router.ttl_s()), ("\"1\"".to_owned(), 60));
 
-    assert!(router.on_redirect(&moved(&map, "two", 2, 3)));
+    assert!(router.on_redirect(&redirect_to(&map, "two", 2, 3)));
     let target = router.route(KEY);
     assert_eq!((target.owner, target.urls), (&id("two"), &url("two")[..]));
     assert_eq!((target.slot_epoch, target.epoch), (2, Epoch(1)));
@@ -56,18 +56,21 @@ fn a_redirect_changes_one_slot_and_asks_for_a_newer_copy() {
 fn two_clusters_that_point_at_each_other_are_not_followed_in_circles() {
     let map = map();
     let mut router = Router::new(map.clone());
-    assert!(router.on_redirect(&moved(&map, "two", 2, 2)));
-    assert!(!router.on_redirect(&moved(&map, "one", 1, 1)), "the redirect is older");
-    assert!(!router.on_redirect(&moved(&map, "one", 2, 2)), "the slot epoch is the same");
+    assert!(router.on_redirect(&redirect_to(&map, "two", 2, 2)));
+    assert!(!router.on_redirect(&redirect_to(&map, "one", 1, 1)), "an older redirect was followed");
+    assert!(
+        !router.on_redirect(&redirect_to(&map, "one", 2, 2)),
+        "an equal slot epoch was accepted"
+    );
     assert_eq!(router.route(KEY).owner, &id("two"));
-    assert!(router.on_redirect(&moved(&map, "one", 3, 3)));
+    assert!(router.on_redirect(&redirect_to(&map, "one", 3, 3)));
     assert_eq!(router.route(KEY).owner, &id("one"));
 }
 
 #[test]
 fn a_newer_copy_keeps_redirects_that_are_even_newer() {
     let mut router = Router::new(map());
-    assert!(router.on_redirect(&moved(&map(), "three", 9, 9)));
+    assert!(router.on_redirect(&redirect_to(&map(), "three", 9, 9)));
     assert_eq!(router.update(map_with_new_owner()), Ok(true));
     assert!(!router.needs_refresh());
     assert_eq!((router.route(KEY).owner, router.route(KEY).slot_epoch), (&id("three"), 9));
@@ -76,7 +79,7 @@ fn a_newer_copy_keeps_redirects_that_are_even_newer() {
     // A redirect is dropped once the fetched map has reached the redirect's slot epoch.
     let mut router = Router::new(map());
     let slot_epoch = map_with_new_owner().route(KEY).slot_epoch;
-    assert!(router.on_redirect(&moved(&map(), "three", slot_epoch, 2)));
+    assert!(router.on_redirect(&redirect_to(&map(), "three", slot_epoch, 2)));
     assert_eq!(router.update(map_with_new_owner()), Ok(true));
     assert_eq!(router.route(KEY).owner, &id("two"));
 }
@@ -93,16 +96,16 @@ fn an_older_copy_changes_nothing() {
 /// If a cluster claims an epoch that nobody has, the client asks for a newer map once, not after
 /// every answer.
 #[test]
-fn an_epoch_nobody_has_is_forgotten_after_asking() {
+fn a_claimed_epoch_is_forgotten_after_one_refresh() {
     let mut router = Router::new(map());
-    router.on_epoch(Epoch(u64::MAX));
+    router.note_server_epoch(Epoch(u64::MAX));
     assert!(router.needs_refresh());
     assert_eq!(router.update(map()), Ok(false));
     assert!(!router.needs_refresh());
-    router.on_epoch(Epoch(u64::MAX));
+    router.note_server_epoch(Epoch(u64::MAX));
     router.on_not_modified();
     assert!(!router.needs_refresh());
-    router.on_epoch(Epoch(0));
+    router.note_server_epoch(Epoch(0));
     assert!(!router.needs_refresh());
 }
 
@@ -113,7 +116,7 @@ fn redirects_cannot_make_a_router_grow_without_bound() {
     let mut accepted = 0;
     for number in 0..5000u32 {
         let owner = format!("other-{number}");
-        accepted += u32::from(router.on_redirect(&moved(&map, &owner, number + 2, 2)));
+        accepted += u32::from(router.on_redirect(&redirect_to(&map, &owner, number + 2, 2)));
     }
     assert_eq!(accepted, 2 * carp::shard_map::MEMBERS_MAX as u32 - 1);
 }
@@ -121,14 +124,14 @@ fn redirects_cannot_make_a_router_grow_without_bound() {
 #[test]
 fn a_redirect_for_an_unknown_slot_changes_nothing() {
     let mut router = Router::new(map());
-    let redirect = Moved { slot: Slot(16), ..moved(&map(), "two", 9, 9) };
+    let redirect = Moved { slot: Slot(16), ..redirect_to(&map(), "two", 9, 9) };
     assert!(!router.on_redirect(&redirect));
     assert!(router.needs_refresh());
 }
 
 #[test]
 fn written_redirects_can_be_read_back_and_junk_is_refused() {
-    let redirect = moved(&map(), "two", 2, 3);
+    let redirect = redirect_to(&map(), "two", 2, 3);
     assert_eq!(Moved::from_json(redirect.to_json().as_bytes()), Some(redirect));
     let longest = Moved {
         slot: Slot(u16::MAX),
@@ -147,6 +150,6 @@ fn written_redirects_can_be_read_back_and_junk_is_refused() {
     ] {
         assert_eq!(Moved::from_json(junk.as_bytes()), None, "{junk}");
     }
-    let spaces = " ".repeat(MOVED_BYTES_MAX) + &moved(&map(), "two", 2, 3).to_json();
+    let spaces = " ".repeat(REDIRECT_BYTES_MAX) + &redirect_to(&map(), "two", 2, 3).to_json();
     assert_eq!(Moved::from_json(spaces.as_bytes()), None);
 }

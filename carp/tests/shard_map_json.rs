@@ -14,7 +14,7 @@ fn id(name: &str) -> MemberId {
 }
 
 /// A map with two members and four slots.
-fn small() -> ShardMap {
+fn small_map() -> ShardMap {
     let members = ["one", "two"].map(|name| Member::new(id(name), vec![]));
     ShardMap::with_members("kv", SlotBits::new(2).unwrap(), 7, members.to_vec()).unwrap()
 }
@@ -25,10 +25,10 @@ fn read(json: &Value) -> Result<ShardMap, ShardMapError> {
 
 /// Changes one thing in a valid map, and returns the error that this causes.
 fn error_when(change: impl FnOnce(&mut Value)) -> ShardMapError {
-    let mut json: Value = serde_json::from_str(&small().to_json()).unwrap();
-    assert!(read(&json).is_ok(), "the map is valid before the change");
+    let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
+    assert!(read(&json).is_ok(), "the map is invalid before the change");
     change(&mut json);
-    read(&json).expect_err("the changed map is invalid")
+    read(&json).expect_err("the invalid map was accepted")
 }
 
 fn epochs(min: u32, bits: u32, above_min: &[u8]) -> Value {
@@ -107,9 +107,10 @@ fn every_error_is_reported() {
         }
     };
     assert_eq!(error_when(draining), ShardMapError::NoActiveMember);
-    let crowd: Vec<Value> = (0..1025).map(|n| json!({ "id": format!("m{n}") })).collect();
+    let too_many_members: Vec<Value> =
+        (0..1025).map(|n| json!({ "id": format!("m{n}") })).collect();
     assert_eq!(
-        error_when(|json| json["members"] = json!(crowd)),
+        error_when(|json| json["members"] = json!(too_many_members)),
         ShardMapError::TooManyMembers { found: 1025 }
     );
 }
@@ -128,10 +129,10 @@ fn a_missing_field_is_named() {
 
 #[test]
 fn unknown_fields_are_ignored() {
-    let mut json: Value = serde_json::from_str(&small().to_json()).unwrap();
+    let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
     json["moves"] = json!([]);
     json["members"][0]["rack"] = json!("b");
-    assert_eq!(read(&json), Ok(small()));
+    assert_eq!(read(&json), Ok(small_map()));
 }
 
 #[test]
@@ -151,7 +152,7 @@ fn a_megabyte_of_junk_gives_a_short_error() {
     ];
     for text in junk {
         for error in [ShardMap::from_json(&text), ShardMap::create_from_json(&text)] {
-            let message = error.expect_err("junk is rejected").to_string();
+            let message = error.expect_err("junk was accepted").to_string();
             assert!(message.len() < 1000, "{} bytes of message", message.len());
         }
     }
@@ -181,7 +182,7 @@ fn the_largest_map_fits_into_the_size_limit() {
 
 #[test]
 fn a_map_is_only_replaced_by_a_newer_consistent_one() {
-    let first = small();
+    let first = small_map();
     let mut second = first.clone();
     second.apply_plan(&second.plan(Change::Drain(id("one"))).unwrap()).unwrap();
 
@@ -208,11 +209,11 @@ fn a_map_is_only_replaced_by_a_newer_consistent_one() {
     let moved = first.diff(&second)[0].slot;
     assert_eq!(copy.replace(forged.clone()), Err(ShardMapError::InconsistentSlotEpoch(moved)));
     assert_eq!(first.clone().replace(forged), Err(ShardMapError::InconsistentSlotEpoch(moved)));
-    assert_eq!(copy, second, "errors change nothing");
+    assert_eq!(copy, second, "a refused map changed the copy");
 }
 
 #[test]
-fn a_person_can_create_a_map_with_few_fields() {
+fn a_hand_written_map_needs_few_fields() {
     let text = br#"{"carp":2,"name":"kv","slot_bits":4,"ttl_s":5,
         "members":[{"id":"one","urls":["http://10.0.0.1:7001"]},{"id":"two","weight":3}]}"#;
     let map = ShardMap::create_from_json(text).unwrap();
@@ -220,19 +221,19 @@ fn a_person_can_create_a_map_with_few_fields() {
     assert_eq!(map.ttl_s(), 5);
     assert_eq!(ShardMap::from_json(text), Err(ShardMapError::Missing("scheme")));
     // A text with slot owners is an existing map: nothing is computed.
-    let existing = small().to_json();
-    assert_eq!(ShardMap::create_from_json(existing.as_bytes()), Ok(small()));
+    let existing = small_map().to_json();
+    assert_eq!(ShardMap::create_from_json(existing.as_bytes()), Ok(small_map()));
 }
 
 /// The epochs are packed without gaps; the epoch of slot 0 is in the lowest bits.
 #[test]
 fn slot_epochs_are_packed() {
-    let mut json: Value = serde_json::from_str(&small().to_json()).unwrap();
+    let mut json: Value = serde_json::from_str(&small_map().to_json()).unwrap();
     // 0b11_10_01_00: the epochs of the slots are 0, 1, 2 and 3 above the minimum.
     json["slot_epochs"] = epochs(7, 2, &[0b1110_0100]);
     let map = read(&json).unwrap();
-    let found: Vec<u32> = map.slots().all().map(|slot| map.slot_epoch(slot).unwrap()).collect();
-    assert_eq!(found, [7, 8, 9, 10]);
+    let unpacked: Vec<u32> = map.slots().all().map(|slot| map.slot_epoch(slot).unwrap()).collect();
+    assert_eq!(unpacked, [7, 8, 9, 10]);
     let written: Value = serde_json::from_str(&map.to_json()).unwrap();
     assert_eq!(written, json);
     json["slot_epochs"] = epochs(3, 0, &[]);
@@ -249,7 +250,7 @@ fn a_list_of_members_gives_the_map_with_the_fewest_moves() {
         let json = json!({"carp": 2, "name": "kv", "epoch": epoch, "members": members});
         map.update_from_json(json.to_string().as_bytes())
     };
-    let first = small();
+    let first = small_map();
     let mut planned = first.clone();
     let member = Member::new(id("three"), vec![]);
     planned.start_plan(&planned.plan(Change::Add(member)).unwrap()).unwrap();
@@ -258,7 +259,7 @@ fn a_list_of_members_gives_the_map_with_the_fewest_moves() {
     let mut copy = first.clone();
     assert_eq!(copy.replace(edited.clone()), Ok(true));
 
-    assert_eq!(edit(&edited, 2, &["one", "two", "three"]), Ok(edited.clone()), "nothing changes");
+    assert_eq!(edit(&edited, 2, &["one", "two", "three"]), Ok(edited.clone()), "the map changed");
     assert_eq!(edit(&edited, 5, &["three", "two"]), Err(ShardMapError::OwnerMissing(id("one"))));
     let error = edit(&edited, 1, &["one"]).unwrap_err();
     assert_eq!(error, ShardMapError::OlderEpoch { ours: Epoch(2), theirs: Epoch(1) });
@@ -283,10 +284,10 @@ fn a_typical_map_is_below_64_kib() {
 proptest! {
     /// No text causes a panic: neither random bytes nor a valid text that was cut or changed.
     #[test]
-    fn no_text_panics(junk: Vec<u8>, at in 0..400usize, byte: u8, cut in 0..400usize) {
+    fn parsing_never_panics(junk: Vec<u8>, at in 0..400usize, byte: u8, cut in 0..400usize) {
         let _ = ShardMap::from_json(&junk);
         let _ = ShardMap::create_from_json(&junk);
-        let mut text = small().to_json().into_bytes();
+        let mut text = small_map().to_json().into_bytes();
         let at = at % text.len();
         text[at] = byte;
         if let Ok(map) = ShardMap::from_json(&text) {

@@ -74,7 +74,7 @@ fn the_draft_spreads_the_same_keys_ten_times_worse() {
         let names = names(count);
         let members: Vec<(&str, u32)> = names.iter().map(|name| (name.as_str(), 1)).collect();
         let (draft, map) = (ProxyArray::new(&members).unwrap(), map(count));
-        let (mut ours, mut theirs) = (0.0f64, 0.0f64);
+        let (mut map_excess, mut draft_excess) = (0.0f64, 0.0f64);
         for (family, per_slot) in KEYS_PER_SLOT.iter() {
             let mut keys = vec![0; count];
             for number in 0..KEYS {
@@ -83,9 +83,9 @@ fn the_draft_spreads_the_same_keys_ten_times_worse() {
                 keys[place.unwrap()] += 1;
             }
             let spread = Spread::of(&keys, &vec![1; count]).unwrap();
-            theirs = theirs.max(spread.max_over_expected - 1.0);
-            ours = ours.max(spread_of_the_map(&map, per_slot).max_over_expected - 1.0);
+            draft_excess = draft_excess.max(spread.max_over_expected - 1.0);
+            map_excess = map_excess.max(spread_of_the_map(&map, per_slot).max_over_expected - 1.0);
         }
-        assert!(10.0 * ours <= theirs, "over {count}: {ours}, {theirs}");
+        assert!(10.0 * map_excess <= draft_excess, "over {count}: {map_excess}, {draft_excess}");
     }
 }

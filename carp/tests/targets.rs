@@ -61,7 +61,7 @@ fn a_slot_that_is_published_after_its_move_was_cancelled_moves_back() {
 }
 
 #[test]
-fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is_unused() {
+fn the_slots_of_a_forgotten_member_go_to_their_targets_and_skip_a_slot_epoch() {
     let (before, mut map) = (growing_map(), growing_map());
     assert_eq!(map.forget(&id("x")), Err(PlanError::UnknownMember(id("x"))));
     map.forget(&id("a")).unwrap();
@@ -70,18 +70,18 @@ fn the_slots_of_a_forgotten_member_go_to_their_targets_with_a_slot_epoch_that_is
     for slot in &before.moves()[0].slots {
         assert_eq!((&map.owner(*slot).unwrap().id, map.slot_epoch(*slot)), (&id("c"), Some(3)));
     }
-    assert_eq!(before.diff(&map).len(), 8, "the slots of b have not changed their owner");
+    assert_eq!(before.diff(&map).len(), 8, "only the 8 slots of a should change owner");
     map.forget(&id("c")).unwrap();
     assert_eq!(map.forget(&id("b")), Err(PlanError::NoActiveMember));
 }
 
 /// The target of a move may already serve slots that are not published yet. If the target were
-/// removed from the map, the previous owner would treat it as lost, and drop its own copy of the
-/// keys.
+/// removed from the map, the previous owner would treat the target as lost, and drop its own copy
+/// of the keys.
 #[test]
-fn a_member_to_which_slots_move_is_neither_removed_nor_left_out() {
+fn the_target_of_a_move_cannot_be_removed_from_the_map() {
     let map = growing_map();
-    let still_owns = PlanError::StillOwns { id: id("c"), slots: 8 };
+    let still_owns = PlanError::StillOwnsSlots { id: id("c"), slots: 8 };
     assert_eq!(map.plan(Change::Remove(id("c"))), Err(still_owns));
     let without_c = br#"{"carp":2,"name":"kv","epoch":3,"members":[{"id":"a"},{"id":"b"}]}"#;
     assert_eq!(map.update_from_json(without_c), Err(ShardMapError::OwnerMissing(id("c"))));

@@ -27,12 +27,12 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// The page without its fenced blocks.
 fn prose(page: &str) -> String {
-    let mut inside = false;
+    let mut in_fenced_block = false;
     let mut kept = String::new();
     for line in page.lines() {
         if line.trim_start().starts_with("```") {
-            inside = !inside;
-        } else if !inside {
+            in_fenced_block = !in_fenced_block;
+        } else if !in_fenced_block {
             kept += line;
             kept.push('\n');
         }
@@ -40,7 +40,7 @@ fn prose(page: &str) -> String {
     kept
 }
 
-/// The text of each code span, and whether only white space separates it from the previous span.
+/// For each code span: whether only white space separates it from the previous span, and its text.
 fn code_spans(prose: &str) -> Vec<(bool, &str)> {
     let parts: Vec<&str> = prose.split('`').collect();
     let spans = parts.iter().enumerate().filter(|(at, _)| at % 2 == 1);
@@ -69,14 +69,14 @@ fn anchors(page: &str) -> BTreeSet<String> {
 fn links_lead_somewhere() {
     let mut pages = files(&root().join("docs"), "md");
     pages.extend(["README.md", "CHANGELOG.md"].map(|name| root().join(name)));
-    let mut seen = 0;
+    let mut link_count = 0;
     for page in pages {
         let text = fs::read_to_string(&page).expect("the page is readable");
         for link in links(&prose(&text)) {
             if link.contains("://") {
                 continue;
             }
-            seen += 1;
+            link_count += 1;
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = match file {
                 "" => page.clone(),
@@ -89,7 +89,7 @@ fn links_lead_somewhere() {
             }
         }
     }
-    assert!(20 < seen, "only {seen} links were found");
+    assert!(20 < link_count, "only {link_count} links were found");
 }
 
 /// Each alert in `alerts.yaml` has a `runbook` link to an existing section of the docs.
@@ -129,7 +129,8 @@ fn the_files_and_functions_in_the_tour_exist() {
             .flat_map(|folder| files(&root().join(folder), "rs"))
             .map(|path| {
                 let text = fs::read_to_string(&path).expect("the source file is readable");
-                let path = path.strip_prefix(root()).expect("below the root").display().to_string();
+                let path =
+                    path.strip_prefix(root()).expect("not below the root").display().to_string();
                 (path, text)
             })
             .collect();
@@ -144,15 +145,15 @@ fn the_files_and_functions_in_the_tour_exist() {
     for (is_adjacent, span) in code_spans(&prose) {
         if span.ends_with(".rs") {
             // The tour gives the full path of test files.
-            let fits = |path: &str| {
+            let matches_span = |path: &str| {
                 let in_tests = path.contains("/tests/");
                 format!("/{path}").ends_with(&format!("/{span}"))
                     && in_tests == span.contains("/tests/")
             };
-            let mut fit = sources.iter().filter(|(path, _)| fits(path));
-            file = fit.next();
+            let mut matching_files = sources.iter().filter(|(path, _)| matches_span(path));
+            file = matching_files.next();
             assert!(file.is_some(), "{span} does not exist");
-            assert!(fit.next().is_none(), "{span} matches several files");
+            assert!(matching_files.next().is_none(), "{span} matches several files");
             named_files += 1;
         } else if is_word(span) && !["busy", "info", "n", "unknown"].contains(&span) {
             let is_defined = match file.filter(|_| is_adjacent) {

@@ -194,8 +194,8 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The flags. If `--bind-address` is given, `host` and `port` are taken from it. Otherwise
-    /// `--http-port`, if given, sets `port`. Where a field below has the same name as a flag, use
-    /// the field: it holds the checked value.
+    /// `--http-port`, if given, sets `port`. Some flags, such as `peers`, also exist as fields of
+    /// `Config`. Use those fields, because they hold the checked values.
     pub flags: Flags,
     /// The other nodes, in the given order and without duplicate addresses.
     pub peers: Vec<PeerSpec>,
@@ -286,6 +286,7 @@ impl Config {
         check_reachability(&flags.host, &[&peers[..], &join[..]].concat(), look_up)?;
         let is_local = listens_locally(&flags.host, look_up);
         let security = flags.security.check(is_local, !peers.is_empty() || !join.is_empty())?;
+        // The flag, its value, and the lowest and highest value allowed.
         let limits = [
             ("--snapshot-bytes", flags.snapshot_bytes, 1 << 10, 1 << 40),
             ("--snapshot-entries", flags.snapshot_entries, 1, 1 << 40),
@@ -333,9 +334,9 @@ impl Config {
         }
     }
 
-    /// How long a new node waits to hear from a former cluster before it forms a new cluster. A
-    /// cluster without a leader contacts this node only to ask for votes, which can take up to two
-    /// election timeouts.
+    /// How long a new node waits to hear from a former cluster before it forms a new cluster. If
+    /// the former cluster has no leader, it contacts this node only at its next election, which can
+    /// be up to two election timeouts away.
     pub fn form_after(&self) -> Duration {
         self.flags.form_after.unwrap_or(listen_time(self.flags.election_timeout))
     }
@@ -411,9 +412,9 @@ pub fn default_name(port: u16) -> String {
 
 /// Checks the name of a node. It is used as the name of a directory, in logs and in HTTP headers.
 fn check_name(name: &str) -> Result<(), String> {
-    let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
-    let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-    if first && rest && name.len() <= NAME_BYTES_MAX {
+    let starts_with_alphanumeric = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
+    let all_allowed = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+    if starts_with_alphanumeric && all_allowed && name.len() <= NAME_BYTES_MAX {
         return Ok(());
     }
     Err(format!(

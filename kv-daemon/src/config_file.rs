@@ -12,14 +12,14 @@ use crate::config::Flags;
 
 /// If a file with a relative path is not found, it is looked up in the directory that this
 /// environment variable names.
-const CONF_DIR: &str = "KV_CONF_DIR";
+const CONF_DIR_VARIABLE: &str = "KV_CONF_DIR";
 
 /// Replaces `--config-path FILE` and `--env-file FILE` with the settings in those files. The error
 /// says what is wrong.
 pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsString>, String> {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_default();
-    let (mut given, mut settings) = (Vec::new(), Vec::new());
+    let (mut command_line, mut settings) = (Vec::new(), Vec::new());
     while let Some(argument) = arguments.next() {
         let text = argument.to_string_lossy().into_owned();
         let (name, value) = match text.split_once('=') {
@@ -30,7 +30,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
             "--config-path" | "--config" => read_json,
             "--env-file" => read_env,
             _ => {
-                given.push(argument);
+                command_line.push(argument);
                 continue;
             }
         };
@@ -40,19 +40,19 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
         settings.extend(read(&text).map_err(|why| format!("{name} {path}: {why}"))?);
     }
     let command = Flags::command();
-    let is_given = |flag: &Arg| {
+    let is_on_command_line = |flag: &Arg| {
         let names = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
         let names: Vec<String> = names.map(|name| format!("--{name}")).collect();
         let short = flag.get_short().map(|name| format!("-{name}"));
-        given.iter().filter_map(|it| it.to_str()).any(|argument| {
+        command_line.iter().filter_map(|it| it.to_str()).any(|argument| {
             names.iter().any(|name| argument.split('=').next() == Some(name))
                 // The value of a short flag may follow without a space: `-p8001`.
                 || short.as_ref().is_some_and(|short| argument.starts_with(short))
         })
     };
     let mut all = vec![program];
-    // A later file takes precedence.
-    let (mut seen, mut from_files) = (Vec::new(), Vec::new());
+    // Go through the settings in reverse, because a later file takes precedence.
+    let (mut seen_flags, mut from_files) = (Vec::new(), Vec::new());
     for Setting { name, value } in settings.into_iter().rev() {
         let has_name = |flag: &&Arg| {
             let long = name.replace('_', "-");
@@ -64,9 +64,9 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
         let flag = flag.ok_or_else(|| format!("there is no setting `{name}`"))?;
         let is_in_environment =
             flag.get_env().and_then(std::env::var_os).is_some_and(|value| !value.is_empty());
-        let is_repeated = seen.contains(flag.get_id());
-        seen.push(flag.get_id().clone());
-        if !is_given(flag) && !is_in_environment && !is_repeated {
+        let is_repeated = seen_flags.contains(flag.get_id());
+        seen_flags.push(flag.get_id().clone());
+        if !is_on_command_line(flag) && !is_in_environment && !is_repeated {
             let long = flag.get_long().unwrap_or_default();
             match (flag.get_action().takes_values(), value.as_str()) {
                 (true, _) => from_files.push(format!("--{long}={value}").into()),
@@ -77,7 +77,7 @@ pub fn expand(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<OsStr
         }
     }
     all.extend(from_files.into_iter().rev());
-    all.extend(given);
+    all.extend(command_line);
     Ok(all)
 }
 
@@ -88,7 +88,7 @@ struct Setting {
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
-    let in_conf_dir = std::env::var_os(CONF_DIR).map(|dir| PathBuf::from(dir).join(path));
+    let in_conf_dir = std::env::var_os(CONF_DIR_VARIABLE).map(|dir| PathBuf::from(dir).join(path));
     let path = match in_conf_dir {
         Some(other) if path.is_relative() && !path.exists() && other.exists() => other,
         _ => path.to_owned(),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_files_come_before_flags_and_give_way_to_them() {
+    fn settings_from_files_are_inserted_first_and_flags_override_them() {
         let json = r#"{"node_id": "n1", "port": 9, "peers": ["a:1", "b:2"], "learner": false}"#;
         let all = expanded(json, "--config-path", &["--http-port=7", "--host", "::1"]).unwrap();
         assert_eq!(

@@ -30,19 +30,20 @@ impl DataFiles {
     pub fn open(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
         let files = FileDisk::open(dir)
             .map_err(|error| StorageError::io(dir.display().to_string(), "open", error))?;
-        self.decrypt(Arc::new(files))
+        self.with_encryption(Arc::new(files))
     }
 
     /// Opens a directory without changing it. The directory need not exist.
     pub fn read_only(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
         let files: Arc<dyn Disk> = Arc::new(FileDisk::read_only(dir));
         match meta::is_encrypted(&*files)? {
-            true => self.decrypt(files),
+            true => self.with_encryption(files),
             false => Ok(files),
         }
     }
 
-    fn decrypt(&self, files: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
+    /// Wraps `files` so that they are encrypted and decrypted, if there is a key.
+    fn with_encryption(&self, files: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
         match &self.secret {
             Some(secret) => Ok(Arc::new(EncryptedDisk::open(files, secret)?)),
             None => Ok(files),

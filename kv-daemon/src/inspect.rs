@@ -13,26 +13,26 @@ use raft_core::types::Payload;
 
 use crate::data_files::DataFiles;
 
-/// The description of a command is truncated to this many characters.
+/// The description of a command in the Raft log is truncated to this many characters.
 const SHOWN_CHARS_MAX: usize = 200;
 
 /// How many keys are read at a time.
-const KEYS_PER_STEP: u32 = 1000;
+const KEYS_PER_PAGE: u32 = 1000;
 
 /// Writes a line for the snapshot and one for each entry of the log. The error is a message for the
 /// user.
 pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
-    let failed = |why: String| format!("{}: {why}", dir.display());
+    let with_path = |why: String| format!("{}: {why}", dir.display());
     let node = open(dir, key_file)?;
-    let found = node.recovered().map_err(|error| failed(error.to_string()))?;
+    let recovered_log = node.recovered().map_err(|error| with_path(error.to_string()))?;
     let mut show = || -> io::Result<()> {
-        let (name, id, state) = (&node.meta().name, node.meta().node_id, &found.hard_state);
+        let (name, id, state) = (&node.meta().name, node.meta().node_id, &recovered_log.hard_state);
         writeln!(out, "node {name} ({id}) of cluster {}, term {}", node.cluster(), state.term)?;
-        if let Some(snapshot) = &found.snapshot {
+        if let Some(snapshot) = &recovered_log.snapshot {
             let (bytes, membership) = (snapshot.body_bytes, &snapshot.membership);
             writeln!(out, "{}\tsnapshot of {bytes} bytes, {membership}", snapshot.position)?;
         }
-        for entry in &found.entries {
+        for entry in &recovered_log.entries {
             let payload = match &entry.payload {
                 Payload::Noop => "no-op of a new leader".to_owned(),
                 Payload::Membership(membership) => format!("{membership}"),
@@ -48,12 +48,12 @@ pub fn show_log(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Res
 /// Writes a line of JSON for each key, after applying all log entries, committed or not. The error
 /// is a message for the user.
 pub fn show_keys(dir: &Path, key_file: Option<&Path>, out: &mut dyn Write) -> Result<(), String> {
-    let failed = |why: String| format!("{}: {why}", dir.display());
+    let with_path = |why: String| format!("{}: {why}", dir.display());
     let node = open(dir, key_file)?;
     let mut store = SharedStore::new();
-    node.restore(&mut store).map_err(|error| failed(error.to_string()))?;
+    node.restore(&mut store).map_err(|error| with_path(error.to_string()))?;
     let store = store.view();
-    let mut query = ListQuery { limit: KEYS_PER_STEP, ..ListQuery::default() };
+    let mut query = ListQuery { limit: KEYS_PER_PAGE, ..ListQuery::default() };
     loop {
         let page = store.list(&query);
         for (key, record) in &page.items {

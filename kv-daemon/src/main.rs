@@ -2,6 +2,7 @@
 
 fn main() {
     let code = kv_daemon::program::serve(std::env::args_os(), std::future::pending());
-    // This does not wait for other threads. One of them may be blocked by a disk that hangs.
+    // Exit without waiting for other threads, because one of them might be blocked by a disk that
+    // hangs.
     std::process::exit(i32::from(code));
 }

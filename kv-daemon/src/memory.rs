@@ -1,4 +1,4 @@
-//! How much memory this process may use: the machine's memory, or a lower container limit.
+//! How much memory is available to this process: the machine's memory, or a lower container limit.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 /// Used if the memory of the machine is unknown.
 const DEFAULT_BYTES: u64 = 4 << 30;
 
-/// The memory that this process may use, in bytes.
+/// The memory that is available to this process, in bytes.
 pub fn usable_bytes() -> u64 {
     let machine = machine_bytes().unwrap_or(DEFAULT_BYTES);
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -31,7 +31,7 @@ fn machine_bytes() -> Option<u64> {
 }
 
 /// The files with the memory limits that apply to this process: those of its control groups, and of
-/// all groups above them. `cgroups` is the content of `/proc/self/cgroup`.
+/// all parent groups. `cgroups` is the content of `/proc/self/cgroup`.
 fn cgroup_files(cgroups: &str) -> Vec<String> {
     let mut files = Vec::new();
     for line in cgroups.lines() {
@@ -66,8 +66,8 @@ mod tests {
                 "/sys/fs/cgroup/memory.max"
             ]
         );
-        let old = "9:name=systemd:/x\n4:cpu,memory:/\n";
-        assert_eq!(cgroup_files(old), ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
+        let cgroup_v1 = "9:name=systemd:/x\n4:cpu,memory:/\n";
+        assert_eq!(cgroup_files(cgroup_v1), ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
     }
 
     #[test]

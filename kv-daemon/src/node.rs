@@ -26,7 +26,7 @@ use crate::sharding::ShardingState;
 use crate::watches::{self, Watches};
 use kv_client::tls::ClientTls;
 use kv_service::call::{Call, Forwarded, Input, Limits, Phase, Step, View};
-use kv_service::quota::{needs_room, written_bytes};
+use kv_service::quota::{needs_more_memory, written_bytes};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{
@@ -34,20 +34,25 @@ use raft_core::bootstrap::{
 };
 
 /// How often the commit index is recorded, to check whether this node applies commits within
-/// [`APPLIED_WITHIN`].
+/// [`APPLY_DELAY_MAX`].
 const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Five samples of the commit index span [`APPLY_DELAY_MAX`]. Three more are kept in case the timer
+/// fires late.
+const COMMIT_SAMPLES_MAX: usize = 8;
 /// A node that has not applied a commit after this time is reported as not ready.
-const APPLIED_WITHIN: Duration = Duration::from_secs(1);
-/// How often a request that waits for the Raft node or for a leader checks the status itself,
-/// because not every change triggers a notification.
+const APPLY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How often a request that waits for the Raft node or for a leader polls the Raft status. Polling
+/// is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
-/// may answer only at the deadline, and its answer may say whether a write was applied.
+/// might answer as late as the deadline, and that answer can still tell whether a write was
+/// applied.
 pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
 /// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
-/// is elected. If the old leader is still running, it soon learns their outcome. With a smaller
-/// value, more writes end with an unknown outcome when leadership is transferred. With a larger
-/// value, clients wait longer for a leader that has crashed.
+/// is elected. An old leader that is still running soon learns the outcome of these requests, and
+/// can report that outcome. With a smaller value, more writes end with an unknown outcome when
+/// leadership is transferred. With a larger value, clients wait longer for a leader that has
+/// crashed.
 const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of this node, from the start of the process to its end.
@@ -56,7 +61,7 @@ pub struct KvNode {
     pub me: Identity,
     pub value_bytes_max: u64,
     pub quota: Quota,
-    pub started: Instant,
+    pub started_at: Instant,
     /// How long proposals take until their outcome is known.
     pub commit_durations: Histogram,
     pub elections_won: AtomicU64,
@@ -76,7 +81,7 @@ pub struct KvNode {
     bootstrap: OnceLock<SharedBootstrap>,
     /// Whether this process has formed a single-node cluster, or is about to. If so, early requests
     /// wait for the Raft node to start instead of failing.
-    forms_alone: AtomicBool,
+    forms_single_node_cluster: AtomicBool,
     stopping: AtomicBool,
     /// Signals every change of leadership.
     leadership: watch::Sender<()>,
@@ -88,13 +93,13 @@ pub struct NodeTls {
     /// The certificates for connections between nodes, if those use TLS.
     pub nodes: Option<Arc<ClientTls>>,
     /// Whether clients use TLS.
-    pub clients: bool,
+    pub is_used_by_clients: bool,
 }
 
 impl NodeTls {
     /// The URL of a node for clients.
     pub fn url(&self, address: &str) -> String {
-        format!("{}://{address}", if self.clients { "https" } else { "http" })
+        format!("{}://{address}", if self.is_used_by_clients { "https" } else { "http" })
     }
 
     /// The URL of the leader.
@@ -109,7 +114,7 @@ impl NodeTls {
 pub struct RequestOrigin {
     /// How many times other nodes have forwarded the request.
     pub hops: u8,
-    /// The epoch of the client's own shard map, if it keeps one.
+    /// The epoch (version number) of the client's own shard map, if it keeps one.
     pub epoch: Option<NonZeroU64>,
 }
 
@@ -120,14 +125,15 @@ pub struct Serving {
     /// The store, to which the Raft node applies the log.
     pub store: SharedStore,
     pub peers: Peers,
-    /// When this node last heard from a leader, in nanoseconds; 0 if never. It is kept here because
-    /// Raft forgets it when there is no leader.
+    /// When this node last heard from a leader, in nanoseconds; 0 if never. The time is kept here
+    /// because Raft forgets it when there is no leader.
     last_contact: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
-    /// Whether a peer has answered that this node is not a member. The flag matters only while this
-    /// node's log contains no membership; later, Raft itself learns that it was removed.
-    is_unlisted: AtomicBool,
+    /// Whether a peer has answered that this node is not a member. A new node whose log contains no
+    /// membership yet learns of its removal only from this flag. Once the log contains a
+    /// membership, Raft detects a removal and the flag is ignored.
+    is_unknown_to_peer: AtomicBool,
 }
 
 impl KvNode {
@@ -144,7 +150,7 @@ impl KvNode {
             me,
             value_bytes_max,
             quota,
-            started: Instant::now(),
+            started_at: Instant::now(),
             commit_durations: Histogram::default(),
             elections_won: AtomicU64::new(0),
             role_history: RoleHistory::default(),
@@ -155,7 +161,7 @@ impl KvNode {
             cluster: OnceLock::new(),
             serving: OnceLock::new(),
             bootstrap: OnceLock::new(),
-            forms_alone: AtomicBool::new(false),
+            forms_single_node_cluster: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             leadership: watch::channel(()).0,
         }
@@ -177,18 +183,19 @@ impl KvNode {
     /// from its cluster, or it lost its disk and formed a new cluster while its former cluster
     /// still lists it as a member.
     fn refusal(&self, serving: &Serving, status: &NodeStatus) -> Option<Reason> {
-        // Another cluster may address this node as its member. That suggests a lost disk only if
-        // this process formed our cluster. If our cluster is older than the process, this node may
-        // simply be reusing the address of a former member of the other cluster.
-        if self.forms_alone.load(Ordering::Relaxed)
-            && let Some(cluster) = serving.other_cluster_listing_us(status)
+        // Messages from another cluster show that it expects a member at this address. If this
+        // process began with an empty data directory and formed its own cluster, this node is
+        // probably that member after a lost disk. If the data directory already had a cluster, this
+        // node might only be reusing the address of that member, so it keeps serving.
+        if self.forms_single_node_cluster.load(Ordering::Relaxed)
+            && let Some(cluster) = serving.other_cluster_expecting_us(status)
         {
-            return Some(Reason::ExpectedElsewhere { cluster: cluster.to_string() });
+            return Some(Reason::MemberOfOtherCluster { cluster: cluster.to_string() });
         }
         serving.removal(status, self.me.node_id, &self.tls)
     }
 
-    /// Like `require_serving`, but without checking whether this node's data may be used.
+    /// Like `require_serving`, but without checking whether it is safe to use this node's data.
     fn serving_unchecked(&self) -> Result<&Serving, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };
         self.serving().ok_or(reason)
@@ -200,7 +207,7 @@ impl KvNode {
         loop {
             let started = self.serving_unchecked();
             let is_worth_waiting =
-                self.forms_alone.load(Ordering::Relaxed) && Instant::now() < deadline;
+                self.forms_single_node_cluster.load(Ordering::Relaxed) && Instant::now() < deadline;
             if started.is_ok() || !is_worth_waiting {
                 return started;
             }
@@ -210,12 +217,12 @@ impl KvNode {
 
     /// Records that this node will form a single-node cluster, because it is new and its flags name
     /// no other node. Called before the node accepts requests.
-    pub fn set_forms_alone(&self) {
-        self.forms_alone.store(true, Ordering::Relaxed);
+    pub fn set_forms_single_node_cluster(&self) {
+        self.forms_single_node_cluster.store(true, Ordering::Relaxed);
     }
 
-    /// Called once, when the Raft node has started. Also starts the tasks that watch it, so it must
-    /// be called inside the async runtime.
+    /// Called once, when the Raft node has started. Also starts the tasks that monitor the Raft
+    /// node, so this function must be called inside the async runtime.
     pub fn set_serving(self: &Arc<KvNode>, serving: Serving) {
         let events = serving.handle.events();
         let this = Arc::downgrade(self);
@@ -232,7 +239,7 @@ impl KvNode {
 
     /// Called when the node starts to form a cluster with its peers, or to join one.
     pub fn set_bootstrap(&self, bootstrap: SharedBootstrap) {
-        self.forms_alone.store(false, Ordering::Relaxed);
+        self.forms_single_node_cluster.store(false, Ordering::Relaxed);
         let _ = self.bootstrap.set(bootstrap);
     }
 
@@ -250,18 +257,18 @@ impl KvNode {
     /// Why the node does not serve requests yet, and for how long this has been the reason.
     pub fn startup_state(&self) -> (String, Duration) {
         if self.cluster().is_some() {
-            return ("reading the log".to_owned(), self.started.elapsed());
+            return ("reading the log".to_owned(), self.started_at.elapsed());
         }
         let Some(bootstrap) = self.bootstrap.get() else {
-            return ("creating the log".to_owned(), self.started.elapsed());
+            return ("creating the log".to_owned(), self.started_at.elapsed());
         };
         let bootstrap = bootstrap.lock().unwrap_or_else(PoisonError::into_inner);
         match bootstrap.decision() {
             BootstrapDecision::Wait(why) => {
-                // The clock of `bootstrap` starts later than `started`, by up to `--form-after`.
+                // The clock of `bootstrap` starts later than `started_at`, by up to `--form-after`.
                 // That is accurate enough for a status message.
                 let since = Duration::from_nanos(bootstrap.unchanged_since().0);
-                (why.clone(), self.started.elapsed().saturating_sub(since))
+                (why.clone(), self.started_at.elapsed().saturating_sub(since))
             }
             BootstrapDecision::Form(_)
             | BootstrapDecision::Adopt(_)
@@ -269,7 +276,8 @@ impl KvNode {
         }
     }
 
-    /// The answer to other nodes that ask who this node is. `configured_peers` are from `--peers`.
+    /// The answer to other nodes that ask who this node is. `configured_peers` comes from
+    /// `--peers`.
     pub fn hello(&self, configured_peers: &[PeerSpec]) -> Hello {
         let me = self.me.clone();
         let Some(cluster) = self.cluster() else {
@@ -280,8 +288,8 @@ impl KvNode {
             return self.hello_as(me.clone(), fresh, vec![me], configured_peers);
         };
         let status = self.serving().map(|serving| serving.handle.status());
-        // Report the committed membership: a node that sees itself listed joins the cluster for
-        // good, so it must not see a membership that could still be rolled back.
+        // Report the committed membership: a node that sees itself listed joins the cluster
+        // permanently, so that node must not see a membership that could still be rolled back.
         let known_nodes =
             status.map(|it| identities_of(&it.core.committed_membership)).unwrap_or_default();
         self.hello_as(me, NodeState::Formed { cluster }, known_nodes, configured_peers)
@@ -322,11 +330,11 @@ impl KvNode {
     /// The name of this cluster in the shard map: from the log, or else from `--cluster-name`.
     pub fn cluster_name(&self) -> Option<MemberId> {
         let ownership = self.serving().and_then(|serving| serving.store.ownership());
-        ownership.map(|it| it.cluster().clone()).or_else(|| self.sharding.name.clone())
+        ownership.map(|it| it.cluster().clone()).or_else(|| self.sharding.cluster_name.clone())
     }
 
     /// Serves a request of a client or of another node, and answers by `deadline`, or up to
-    /// [`FORWARD_GRACE`] later if it was forwarded.
+    /// [`FORWARD_GRACE`] later if this node forwards the request.
     pub async fn serve_request(
         &self,
         request: Request,
@@ -343,7 +351,8 @@ impl KvNode {
         let mut call = Call::new(request, serving.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.epoch.map(NonZeroU64::get));
         let mut input = Input::Begin;
-        // Read the clock only once per step: more reads would cost more than the steps do.
+        // Read the clock only once per step: further reads would take longer than the steps
+        // themselves.
         let mut now = serving.handle.now();
         loop {
             let (step, leader) = {
@@ -354,26 +363,26 @@ impl KvNode {
             input = match step {
                 Step::Answer(result) => {
                     if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
-                        self.sharding.misdirected.fetch_add(1, Ordering::Relaxed);
+                        self.sharding.redirected.fetch_add(1, Ordering::Relaxed);
                     }
-                    self.count_if_held(&call);
+                    self.count_if_delayed_by_move(&call);
                     return result;
                 }
                 Step::Read => match call.read(now, &serving.store) {
                     Some(result) => {
-                        self.count_if_held(&call);
+                        self.count_if_delayed_by_move(&call);
                         return result;
                     }
                     None => Input::WrongCluster,
                 },
                 Step::Propose(_) if !self.try_reserve_quota(serving, call.request()) => {
-                    Input::NoRoom
+                    Input::QuotaReached
                 }
                 Step::Propose(command) => {
                     Input::Proposed(batched(serving.handle.propose(command, Some(deadline))).await)
                 }
-                Step::Barrier => {
-                    Input::Barrier(batched(serving.handle.read_barrier(Some(deadline))).await)
+                Step::ReadBarrier => {
+                    Input::ReadBarrier(batched(serving.handle.read_barrier(Some(deadline))).await)
                 }
                 Step::Forward { to, hops } => {
                     let answer = self.forward(serving, to, call.request(), deadline, hops);
@@ -389,29 +398,30 @@ impl KvNode {
                         remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
                     Input::Forwarded(Box::pin(answer).await.forwarded)
                 }
-                Step::WaitForLeader { until } => {
+                Step::WaitToRetry { until } => {
                     // A removed node will never learn of a leader, so fail now. No proposal or
                     // forwarded request is pending, so the request was not applied.
                     if let Some(reason) = self.refusal(serving, &serving.handle.status()) {
                         return Err(not_applied(call.request(), reason));
                     }
-                    let left = until.since(serving.handle.now());
-                    Box::pin(self.wait_for_leader(serving, leader, left)).await;
+                    let time_left = until.since(serving.handle.now());
+                    Box::pin(self.wait_for_leader(serving, leader, time_left)).await;
                     Input::Waited
                 }
             };
-            let started = std::mem::replace(&mut now, serving.handle.now());
+            let step_started_at = std::mem::replace(&mut now, serving.handle.now());
             if matches!(input, Input::Proposed(_)) {
-                self.commit_durations.observe(now.since(started));
+                self.commit_durations.observe(now.since(step_started_at));
             }
         }
     }
 
-    /// Counts the call in the `held` metric if it had to wait for a slot move.
+    /// Counts the call in `kv_carp_held_total` if it had to wait while its keys moved between
+    /// clusters.
     #[inline]
-    fn count_if_held(&self, call: &Call) {
+    fn count_if_delayed_by_move(&self, call: &Call) {
         if call.has_waited_for_move() {
-            self.sharding.held.fetch_add(1, Ordering::Relaxed);
+            self.sharding.delayed_by_moves.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -419,15 +429,15 @@ impl KvNode {
     /// has reached its quota and the write needs more memory.
     fn try_reserve_quota(&self, serving: &Serving, request: &Request) -> bool {
         let bytes = written_bytes(request);
-        let has_no_room = self.quota.may_exceed(bytes) && {
+        let exceeds_quota = self.quota.may_be_reached_by(bytes) && {
             // Refresh the estimate: keys may have been deleted a moment ago.
             self.quota.update(serving.store.used_bytes());
-            self.quota.may_exceed(bytes) && needs_room(request, &serving.store)
+            self.quota.may_be_reached_by(bytes) && needs_more_memory(request, &serving.store)
         };
-        if !has_no_room && bytes != 0 {
+        if !exceeds_quota && bytes != 0 {
             self.quota.add(bytes);
         }
-        !has_no_room
+        !exceeds_quota
     }
 
     /// Like [`serve_request`](KvNode::serve_request), while the Raft node has not started yet.
@@ -450,8 +460,9 @@ impl KvNode {
         let Some(serving) = self.serving() else { return false };
         let status = serving.handle.status();
         let samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let old = samples.iter().rev().find(|(at, _)| APPLIED_WITHIN <= at.elapsed());
-        !status.restoring && old.is_none_or(|(_, committed)| *committed <= status.core.applied)
+        let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
+        !status.restoring
+            && old_sample.is_none_or(|(_, committed)| *committed <= status.core.applied)
     }
 
     /// Waits until the leader differs from `last`, or until `timeout` has passed. Returns early if
@@ -478,7 +489,7 @@ impl KvNode {
         }
     }
 
-    /// Forwards a request to the leader. Stops waiting for the answer when it is overdue, or when
+    /// Forwards a request to the leader. Stops waiting when the answer is overdue, or when
     /// another node leads.
     async fn forward(
         &self,
@@ -508,14 +519,16 @@ impl KvNode {
         tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
     }
 
+    /// Collects the state of this node that `Call::step` needs to choose the next step.
     fn view<'a>(
         &self,
         serving: &Serving,
         status: &NodeStatus,
         ownership: Option<&'a Ownership>,
     ) -> View<'a> {
-        // A node that shuts down first transfers leadership. Requests that it accepted before that
-        // go to the next leader, so they continue until the Raft node has stopped.
+        // A node that shuts down first transfers leadership. Requests that were accepted before the
+        // transfer are forwarded to the next leader, so the phase stays `Serving` until the Raft
+        // node has stopped.
         let phase = if status.stopped || status.failed.is_some() {
             Phase::Stopping
         } else if status.restoring {
@@ -544,24 +557,24 @@ impl Serving {
             peers,
             last_contact: AtomicU64::new(0),
             commit_samples: Mutex::default(),
-            is_unlisted: AtomicBool::new(false),
+            is_unknown_to_peer: AtomicBool::new(false),
         }
     }
 
     /// Records a peer's answer to whether this node is a member of the cluster.
     pub fn set_listed_as_member(&self, is_listed: bool) {
-        self.is_unlisted.store(!is_listed, Ordering::Relaxed);
+        self.is_unknown_to_peer.store(!is_listed, Ordering::Relaxed);
     }
 
     /// Whether the node was removed from its cluster.
     pub fn is_removed(&self, status: &NodeStatus) -> bool {
-        let is_new = status.core.membership.is_empty();
-        status.core.removed || is_new && self.is_unlisted.load(Ordering::Relaxed)
+        let has_no_membership = status.core.membership.is_empty();
+        status.core.removed || has_no_membership && self.is_unknown_to_peer.load(Ordering::Relaxed)
     }
 
     /// If this node is a single-node cluster, returns the id of another cluster that has recently
-    /// addressed it as a member.
-    pub fn other_cluster_listing_us(&self, status: &NodeStatus) -> Option<ClusterId> {
+    /// sent messages for one of its members to this address.
+    pub fn other_cluster_expecting_us(&self, status: &NodeStatus) -> Option<ClusterId> {
         let is_alone = status.core.membership.members().len() == 1;
         if is_alone { self.peers.foreign_cluster() } else { None }
     }
@@ -577,8 +590,8 @@ impl Serving {
     }
 
     /// Updates `last_contact` from `status` and returns it: the time when this node last heard from
-    /// a leader, even if it has no leader now. On the leader, it is the time when it last heard
-    /// from a quorum.
+    /// a leader, even if it has no leader now. On the leader, this is the time when the leader last
+    /// heard from a quorum.
     pub fn refresh_last_contact(&self, status: &NodeStatus) -> Option<Time> {
         if let Some(contact) = status.core.contact {
             self.last_contact.fetch_max(contact.0, Ordering::Relaxed);
@@ -588,7 +601,7 @@ impl Serving {
     }
 }
 
-/// The failure for a request that had no effect. Only writes report an outcome.
+/// The failure for a request that had no effect. Only the failure of a write has an outcome.
 fn not_applied(request: &Request, reason: Reason) -> Failure {
     Failure { reason, outcome: request.is_write().then_some(Outcome::NotApplied) }
 }
@@ -671,8 +684,7 @@ async fn sample_commits(node: Arc<KvNode>) {
         let committed = status.core.leader_commit;
         let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.push_back((Instant::now(), committed));
-        // Five samples span `APPLIED_WITHIN`. Keep three more in case ticks are late.
-        while 8 < samples.len() {
+        while COMMIT_SAMPLES_MAX < samples.len() {
             samples.pop_front();
         }
     }

@@ -41,8 +41,8 @@ pub fn join_address(host: &str, port: u16) -> String {
 }
 
 /// Refuses to start if this node listens on the loopback interface only, but a peer is on another
-/// machine and could never reach it. `resolve` returns the addresses of a host name: none if the
-/// name is unknown.
+/// machine and could never reach this node. `resolve` returns the addresses of a host name: none if
+/// the name is unknown.
 pub fn check_reachability(
     host: &str,
     peers: &[PeerSpec],

@@ -16,8 +16,8 @@ use crate::observe::log_lines;
 use crate::run::{Exit, check_files, run};
 use crate::{config_file, inspect, recover};
 
-/// The history keeps each command for a long time, while the other allocations of a request are
-/// freed at once. glibc's allocator is slow with this mix; see `docs/decisions/allocator.md`.
+/// The store's history keeps each command for a long time, while the other allocations of a request
+/// are freed at once. glibc's allocator is slow with this mix; see `docs/decisions/allocator.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -25,8 +25,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a server until it fails, a signal stops it, or `parent_ended` resolves. Returns the exit
-/// code. The first argument is the name of the program. If clap refuses the arguments, or they ask
-/// for help, this ends the process itself.
+/// code. The first item of `arguments` is the name of the program. If clap refuses the arguments,
+/// or they ask for help, this function exits the process instead of returning.
 pub fn serve(
     arguments: impl IntoIterator<Item = OsString>,
     parent_ended: impl Future<Output = ()> + Send + 'static,
@@ -46,7 +46,7 @@ pub fn serve(
             if log::log_enabled!(log::Level::Error) {
                 log::error!("{}", exit.message);
             } else {
-                // `RUST_LOG` hides errors. The reason for the exit must still be visible.
+                // `RUST_LOG` is set to hide errors, but the reason for the exit must be visible.
                 let _ = writeln!(std::io::stderr(), "{}", exit.message);
             }
             exit.code
@@ -93,9 +93,9 @@ fn start(
         .enable_all()
         .build()
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
-    let ended = runtime.block_on(async { run(config, stop_requested(parent_ended)?).await });
+    let result = runtime.block_on(async { run(config, stop_requested(parent_ended)?).await });
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// Resolves at the first SIGTERM or Ctrl-C, or when `parent_ended` resolves. A second signal ends

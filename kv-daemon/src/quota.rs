@@ -1,6 +1,6 @@
 //! The memory limit for keys and values, and their current usage. Every write checks the quota, so
 //! the usage is only an estimate, kept in one atomic counter. The background task in `upkeep.rs`
-//! corrects it regularly.
+//! corrects the estimate regularly.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -9,7 +9,7 @@ use log::Level;
 /// At or above this usage, the log and `/health` show a warning.
 const WARN_PERCENT: u64 = 80;
 
-/// The memory for keys and values.
+/// The limit and the estimated usage, in bytes.
 #[derive(Debug)]
 pub struct Quota {
     pub bytes_max: u64,
@@ -23,8 +23,8 @@ impl Quota {
         Quota { bytes_max, used: AtomicU64::new(0), warning_logged: AtomicBool::new(false) }
     }
 
-    /// Whether the store may reach its quota with a write of this size.
-    pub fn may_exceed(&self, bytes: u64) -> bool {
+    /// Whether a write of this size would bring the estimated usage up to the quota or above it.
+    pub fn may_be_reached_by(&self, bytes: u64) -> bool {
         self.bytes_max <= self.used.load(Ordering::Relaxed).saturating_add(bytes)
     }
 
@@ -73,9 +73,9 @@ impl Quota {
 mod tests {
     use super::*;
 
-    /// Regression: the warning used to be skipped if `add` raised the usage to 80 % before the next
-    /// update. If that write only replaced a value, the log then said "the store has room again"
-    /// without any earlier warning.
+    /// Regression: `add` can raise the estimate above 80 %, and logs nothing. The next update used
+    /// to assume that the warning had been logged. So it skipped the warning if the real usage was
+    /// high, and logged "the store has room again" if the real usage was low.
     #[test]
     fn writes_between_two_updates_do_not_change_what_is_logged() {
         let quota = Quota::new(1000);

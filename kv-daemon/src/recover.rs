@@ -1,6 +1,6 @@
 //! The steps of `kv recover`: reads the surviving data directories of a cluster, looks for members
 //! that still run, and writes the directory of a new cluster. The command line (`kv_cli::recover`)
-//! calls these steps in order, and explains them to the user.
+//! calls these steps in order, and explains each step to the user.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,16 +24,17 @@ use tokio::time::timeout;
 use crate::cluster::discovery;
 use crate::data_files::DataFiles;
 
-/// How much recovery adds to all revisions. The lost nodes may have had newer writes, but far fewer
-/// than this. So the new cluster never reuses a revision that a client saw in the old one.
+/// How much recovery adds to all revisions. The lost nodes might have had newer writes, but far
+/// fewer than this number. So the new cluster never reuses a revision that a client saw in the old
+/// one.
 pub const REVISIONS_RAISED_BY: u64 = 1 << 32;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The surviving data directories of a stopped cluster, after they have been read.
-struct Stopped {
+struct StoppedNodes {
     files: DataFiles,
-    /// `--encryption-key-file`.
+    /// The value of `--encryption-key-file`.
     key_file: Option<PathBuf>,
     cluster: ClusterId,
     nodes: Vec<(StoppedNode, LogSummary)>,
@@ -83,10 +84,10 @@ pub fn read_stopped_cluster(
         }
     }
     let key_file = key_file.map(Path::to_owned);
-    Ok(Box::new(Stopped { files, key_file, cluster, nodes, directories, best }))
+    Ok(Box::new(StoppedNodes { files, key_file, cluster, nodes, directories, best }))
 }
 
-impl StoppedCluster for Stopped {
+impl StoppedCluster for StoppedNodes {
     fn directories(&self) -> &[Directory] {
         &self.directories
     }
@@ -104,8 +105,8 @@ impl StoppedCluster for Stopped {
         addresses.retain(|address| ignored.iter().all(|other| other != address));
         let newest = &self.nodes[self.best].1.membership;
         // A removed member is allowed to keep running, because it cannot be part of a majority. But
-        // an unknown node at a member's address counts as a member: it may have replaced that
-        // member later.
+        // an unknown node at a member's address counts as a member, because that node might have
+        // replaced that member after these logs were written.
         let was_removed = |it: &Identity| {
             !newest.contains(it.node_id)
                 && newest.members().all(|(_, member)| member.address != it.address)
@@ -157,8 +158,8 @@ impl StoppedCluster for Stopped {
 }
 
 /// Asks which node is at `address`. Returns `None` if no connection can be made. Fails if something
-/// accepts connections but does not identify itself: that may be a member that requires TLS, or is
-/// not responding at the moment.
+/// accepts connections but does not identify itself: that program might be a member that requires
+/// TLS, or is not responding at the moment.
 async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
     if let Ok(hello) = discovery::hello(address, None).await {
         return Ok(Some(hello));
@@ -173,6 +174,7 @@ async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
     }
 }
 
+/// Creates the data directory of a new single-node cluster that has the contents of `store`.
 fn write_directory(
     files: &DataFiles,
     dir: &Path,
@@ -208,34 +210,37 @@ fn describe(dir: &Path, node: &StoppedNode, log: &LogSummary, store: &SharedStor
     }
 }
 
+/// The commands that start the recovered node and make the other members join it.
 fn start_commands(
     node: &StoppedNode,
     log: &LogSummary,
     dir: &Path,
     key_file: Option<&Path>,
 ) -> StartCommands {
-    let encrypted =
+    let key_file_flag =
         key_file.map_or(String::new(), |file| format!(" --encryption-key-file {}", file.display()));
     let id = node.meta().node_id;
     let name = &node.meta().name;
     let member = log.membership.member(id);
     let first = match member {
-        Some(member) => flags(member),
+        Some(member) => member_flags(member),
         None => format!("--id {name}"),
     };
     let others =
         log.membership.members().filter(|(other, member)| *other != id && member.name != *name);
     let join = member.map_or("HOST:PORT", |member| &member.address);
     StartCommands {
-        first: format!("kv serve {first} --data-dir {}{encrypted}", dir.display()),
+        first: format!("kv serve {first} --data-dir {}{key_file_flag}", dir.display()),
         others: others
-            .map(|(_, member)| format!("kv serve {} --join {join}{encrypted}", flags(member)))
+            .map(|(_, member)| {
+                format!("kv serve {} --join {join}{key_file_flag}", member_flags(member))
+            })
             .collect(),
     }
 }
 
 /// The `kv serve` flags that give a node this member's name and address.
-fn flags(member: &Member) -> String {
+fn member_flags(member: &Member) -> String {
     let Member { name, address } = member;
     match split_address(address) {
         Some((host, port)) if is_loopback(host) => format!("--id {name} --port {port}"),
@@ -246,6 +251,7 @@ fn flags(member: &Member) -> String {
     }
 }
 
+/// The message for the user about an error in the data directory `dir`.
 fn explain(dir: &Path, error: &RecoverError) -> String {
     match error {
         RecoverError::Storage(StorageError::Locked { holder, .. }) => {

@@ -14,10 +14,11 @@ use raft_core::types::{Index, Term};
 /// How often this node checks whether maintenance is due.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a checkpoint is kept if nobody fetches its digest.
+/// How long a checkpoint is kept if nobody fetches the digest (hash) of its keys.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A command that is not committed within this time is proposed again if it is still due.
+/// A command that is not committed within this time is proposed again, unless the command is no
+/// longer needed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
@@ -27,15 +28,15 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         let members = ownership.iter().flat_map(|ownership| ownership.shard_map().members());
         Vec::from_iter(members.map(|member| member.id.clone()))
     };
-    let (mut checkpoint, mut clusters) = (None, clusters_now());
+    let (mut seen_checkpoint, mut clusters) = (None, clusters_now());
     // The last term in which this node led, and the commit index when it began to lead.
-    let (mut leader_term, mut committed_before) = (Term(0), Index(0));
-    let mut has_more = false;
+    let (mut leader_term, mut inherited_commit_index) = (Term(0), Index(0));
+    let mut more_may_be_due = false;
     loop {
-        if !has_more {
+        if !more_may_be_due {
             tokio::time::sleep(INTERVAL).await;
         }
-        has_more = false;
+        more_may_be_due = false;
         // A client that watches a range needs one watch per cluster. So end all watches when the
         // set of clusters changes, to make the clients reopen them.
         if clusters != clusters_now() {
@@ -46,16 +47,16 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         if status.stopped {
             return;
         }
-        // `kv check consistency` makes every node keep a checkpoint, but may exit before it fetches
-        // the digests. So drop a checkpoint that has been waiting too long.
-        match (serving.store.checkpoint(), checkpoint) {
-            (None, _) => checkpoint = None,
+        // `kv check consistency` makes every node keep a checkpoint, but the command might exit
+        // before it fetches the digests. So drop a checkpoint that has been waiting too long.
+        match (serving.store.checkpoint(), seen_checkpoint) {
+            (None, _) => seen_checkpoint = None,
             (Some(index), Some((seen, since))) if index == seen => {
                 if CHECKPOINT_TIMEOUT < Instant::now() - since {
                     drop(serving.store.take_checkpoint(index));
                 }
             }
-            (Some(index), _) => checkpoint = Some((index, Instant::now())),
+            (Some(index), _) => seen_checkpoint = Some((index, Instant::now())),
         }
         node.quota.update(serving.store.used_bytes());
         if !status.core.ready || status.restoring {
@@ -63,18 +64,18 @@ pub async fn run(node: Arc<KvNode>, upkeep: Upkeep) {
         }
         let core = &status.core;
         if leader_term != core.term {
-            (leader_term, committed_before) = (core.term, core.committed);
+            (leader_term, inherited_commit_index) = (core.term, core.committed);
         }
         // Clients cannot renew leases until this node has applied what earlier leaders committed.
-        // So do not expire any lease until then.
-        if core.applied < committed_before {
+        // So propose no maintenance until then, or a lease could wrongly expire.
+        if core.applied < inherited_commit_index {
             continue;
         }
         let clock = || serving.handle.now();
         for command in upkeep.due(&serving.store, clock, core.term, core.applied) {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             let outcome = serving.handle.propose(command, Some(deadline)).await;
-            has_more = matches!(outcome, Outcome::Applied { .. });
+            more_may_be_due = matches!(outcome, Outcome::Applied { .. });
             log::debug!("upkeep: {outcome:?}");
         }
     }

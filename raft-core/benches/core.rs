@@ -148,7 +148,8 @@ impl StateMachine for Counter {
 
 impl BenchNode for Replica<Counter> {
     fn new(id: NodeId, recovered: Recovered) -> Replica<Counter> {
-        Replica::new(config(id), recovered, Counter::default(), 65_536, Time(0))
+        let waiting_max = 65_536;
+        Replica::new(config(id), recovered, Counter::default(), waiting_max, Time(0))
     }
 
     fn raft(&self) -> &Raft {

@@ -35,7 +35,7 @@ const RECORD_BYTES: usize = COMMAND_BYTES + 32;
 const RECOVERED_ENTRIES: u64 = 1_000_000;
 
 // Each sample writes one group of entries, so that new log segments are created between samples and
-// are not measured. A real node creates them on another thread.
+// are not measured. A real node creates segments on another thread.
 #[divan::bench(args = [1, 16, 64, 256], sample_size = 1, sample_count = 500, max_time = 4)]
 fn append(bencher: Bencher<'_, '_>, group: usize) {
     let dir = Dir::new();

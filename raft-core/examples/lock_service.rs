@@ -1,7 +1,7 @@
 //! A lock service: locks that expire, with fencing tokens.
 //!
 //! A state machine must not read a clock, so each command carries the current time. A process that
-//! holds a lock may be paused, and not notice that the lock has expired in the meantime. So each
+//! holds a lock might be paused, and not notice that the lock has expired in the meantime. So each
 //! grant has a larger token than all earlier grants, and the protected resource refuses a token
 //! that is smaller than one it has seen.
 //!
@@ -32,7 +32,7 @@ struct Grant {
     until: SystemTime,
 }
 
-/// Repeating a command does no harm, so a client may retry when the outcome is unknown.
+/// Repeating a command does no harm, so a client can retry when the outcome is unknown.
 #[derive(Serialize, Deserialize)]
 enum Command {
     /// Takes the lock if it is free or has expired, or extends it for its owner.

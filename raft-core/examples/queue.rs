@@ -92,7 +92,7 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     }
     // A read waits until there is a leader. The clients use the two other nodes.
     nodes[0].read(|_| ()).wait()?;
-    nodes.sort_by_key(|node| node.status().leads());
+    nodes.sort_by_key(|node| node.status().is_leader());
     let mut producer = Client { name: "producer", commands: 0, node: nodes[0].handle() };
     let mut worker = Client { name: "worker", commands: 0, node: nodes[1].handle() };
 

@@ -15,9 +15,9 @@ use std::error::Error;
 use raft_core::prelude::*;
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Words(Vec<String>);
+struct WordList(Vec<String>);
 
-impl TypedState for Words {
+impl TypedState for WordList {
     type Command = String;
     type Reply = usize;
 
@@ -35,7 +35,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let [dir, address, members @ ..] = args else {
         return Err("usage: three_processes DIRECTORY OWN_ADDRESS ALL_ADDRESSES...".into());
     };
-    let (state, transport) = (Typed::new(Words::default()), TcpTransport::bind(address)?);
+    let (state, transport) = (Typed::new(WordList::default()), TcpTransport::bind(address)?);
     // The same call forms the cluster, restarts a member, and replaces one that has lost its disk.
     let node = Node::open_member(dir, MemberOptions::form(members), state, transport)?;
     println!("ready: {}", node.id());

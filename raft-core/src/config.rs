@@ -24,8 +24,8 @@ pub struct Config {
     /// connection reveals the crash.
     pub election_timeout_min: Duration,
     /// The maximum total size of the entries in one append message. Default 1 MiB; can be set to at
-    /// most 32 MiB. A larger entry is sent alone. A smaller limit means more messages; a larger
-    /// limit means longer pauses between acknowledgements.
+    /// most 32 MiB. An entry above the limit is sent alone. A smaller limit means more messages; a
+    /// larger limit means longer pauses between acknowledgements.
     pub append_bytes_max: u64,
     /// The maximum total size of the entries sent to one follower and not acknowledged yet. Default
     /// 8 MiB. With a smaller limit, distant followers fall behind. With a larger limit, more must
@@ -53,14 +53,14 @@ pub struct Config {
     /// A snapshot is also due when the log since the last snapshot holds this many entries, unless
     /// this node is sending a snapshot to a member. Default 1,000,000.
     pub snapshot_entries: u64,
-    /// When a snapshot compacts the log, this many bytes of the entries that it covers are kept for
-    /// slow followers. Default 16 MiB. With a smaller value, a follower that was offline needs a
-    /// whole snapshot sooner. A larger value uses more memory.
+    /// When a snapshot compacts the log, this many bytes of the entries that the snapshot covers
+    /// are kept for slow followers. Default 16 MiB. With a smaller value, a follower that was
+    /// offline needs a whole snapshot sooner. A larger value uses more memory.
     pub retained_bytes_min: u64,
-    /// While a follower is catching up, a leader may keep more than `retained_bytes_min` after a
-    /// snapshot: up to this many bytes. Default 256 MiB. With a smaller value and heavy writes, a
-    /// follower that has just received a snapshot may immediately need another. A larger value uses
-    /// more memory.
+    /// While a follower is catching up, a leader is allowed to keep more than `retained_bytes_min`
+    /// after a snapshot: up to this many bytes. Default 256 MiB. With a smaller value and heavy
+    /// writes, a follower that has just received a snapshot may immediately need another. A larger
+    /// value uses more memory.
     pub retained_bytes_max: u64,
     /// How many bytes of a snapshot are sent in one message. Default 1 MiB; can be set to at most
     /// 32 MiB.
@@ -68,8 +68,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// The defaults for this node. The seed is the id, which is enough for a single run: a node
-    /// that starts again needs another seed.
+    /// The defaults for this node. The seed is set to the id. That is good enough only for the
+    /// first run: a node that restarts needs another seed.
     pub fn new(id: NodeId) -> Config {
         Config {
             id,

@@ -23,7 +23,7 @@
 //! ```
 //!
 //! All decisions are made by synchronous, deterministic code; the threads around it wait and do IO.
-//! *Everything the core returns may be carried out at once*, and in any order, except that writes
+//! *Everything the core returns is safe to carry out at once*, and in any order, except that writes
 //! keep the order of their ids. The core itself withholds a message or a reply until the write it
 //! depends on is synced, so its callers need no rule such as "send only after the sync".
 //!
@@ -84,7 +84,7 @@
 //!         replica.step(now, Input::Propose { id, command, deadline: Time::NEVER });
 //!         proposed = true;
 //!     }
-//!     // What all steps since the last call ask for, with at most one write.
+//!     // Take the work that the steps so far have requested. It has at most one write.
 //!     let work = replica.take_work();
 //!     if let Some(write) = work.write {
 //!         replica.step(now, Input::Persisted(write.id)); // after it is synced

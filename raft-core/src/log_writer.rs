@@ -1,12 +1,12 @@
 //! Writes the log of a replica (layer 3 in `docs/architecture.md`). A [`LogWriter`] carries out all
-//! waiting writes in one batch with one sync. It requests the next segment (log file) in advance,
-//! and queues the writes while the disk is full. When no more writes come, it *seals* the last
-//! batch: it appends an empty batch, which shows recovery that the batch before it was synced. A
-//! [`PieceReader`] reads snapshots for followers and for our own state machine.
+//! waiting writes in one batch with one sync. The writer requests the next segment (log file) in
+//! advance, and queues the writes while the disk is full. When no more writes come, it *seals* the
+//! last batch: it appends an empty batch, which shows recovery that the batch before it was synced.
+//! A [`PieceReader`] reads snapshots for followers and for our own state machine.
 //!
 //! Neither uses a thread or a clock: the threads of a node and the simulator run the same code, and
 //! pass in the time. Results for the replica are returned as [`Input`]s. Any failure other than a
-//! full disk is final: a sync is never tried again.
+//! full disk is fatal; in particular, a failed sync is never retried.
 
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ pub struct LogWriter {
     retry_segment_at: Option<Time>,
     /// Whether the last attempt to create a segment failed. Stays set while the next attempt runs.
     segment_failed: bool,
-    /// Whether the disk has room, as it was last reported to the replica.
-    reported_room: bool,
+    /// What the replica was last told about the disk: `true` if it has room.
+    reported_has_room: bool,
     /// When to append the empty batch; `None` if no empty batch is needed.
     seal_at: Option<Time>,
 }
@@ -60,7 +60,7 @@ impl LogWriter {
             retry_write_at: None,
             retry_segment_at: None,
             segment_failed: false,
-            reported_room: true,
+            reported_has_room: true,
             seal_at: None,
         }
     }
@@ -70,8 +70,8 @@ impl LogWriter {
         &self.storage
     }
 
-    /// The job to create the next segment, when one is needed and may be tried. Run it on another
-    /// thread, then pass the result to [`LogWriter::adopt`].
+    /// The job to create the next segment, if one is needed and no retry delay is pending. Run it
+    /// on another thread, then pass the result to [`LogWriter::adopt`].
     pub fn segment_job(&mut self, now: Time) -> Option<SegmentJob> {
         if !may_retry(self.retry_segment_at, now) {
             return None;
@@ -164,7 +164,8 @@ impl LogWriter {
     fn seal(&mut self) -> Result<(), StorageError> {
         self.seal_at = None;
         match self.storage.seal_last_batch() {
-            // If the disk is full, skip the empty batch: the next real batch proves the same.
+            // If the disk is full, skip the empty batch: the next real batch also shows recovery
+            // that the last batch was synced.
             Ok(()) | Err(StorageError::NoSpace { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -174,8 +175,8 @@ impl LogWriter {
     fn report_room(&mut self, result: &mut WriteResult) {
         let room =
             self.retry_write_at.is_none() && (!self.segment_failed || self.storage.has_room());
-        if room != self.reported_room {
-            self.reported_room = room;
+        if room != self.reported_has_room {
+            self.reported_has_room = room;
             result.inputs.push(Input::DiskHasRoom(room));
         }
     }
@@ -192,8 +193,8 @@ fn may_retry(retry_at: Option<Time>, now: Time) -> bool {
 }
 
 /// Reads snapshots. Followers get *chunks*: byte ranges of the file. Our own state machine gets
-/// *pieces*: the same blocks that it produced when the snapshot was taken. The file stays open
-/// between pieces.
+/// *pieces*: the same blocks of bytes that the state machine produced when the snapshot was taken.
+/// The file stays open between pieces.
 pub struct PieceReader {
     snapshots: SnapshotStore,
     restoring: Option<(LogPosition, SnapshotReader)>,

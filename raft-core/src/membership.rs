@@ -172,7 +172,8 @@ impl Membership {
         membership
     }
 
-    /// Whether both share their contents. This is faster than comparing them.
+    /// Whether `self` and `other` share one allocation, which implies that they are equal. This is
+    /// faster than comparing their contents.
     pub(crate) fn is_clone_of(&self, other: &Membership) -> bool {
         Arc::ptr_eq(&self.lists, &other.lists)
     }
@@ -223,7 +224,7 @@ impl Membership {
     }
 }
 
-/// Prints the lists as if they were fields of the membership itself.
+/// Prints the fields of `Lists` as if they were fields of the membership itself.
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Lists { members, voters, outgoing, learners } = &*self.lists;

@@ -1,8 +1,8 @@
 //! The messages that nodes exchange. Each variant names its section of Ongaro's thesis.
 //!
-//! Every request has an `id` that its answer repeats, so that its sender can match the two. One
-//! answer may cover several appends: it repeats the id of the newest of them. Messages may be lost,
-//! duplicated, delayed and reordered; the core tolerates all of that.
+//! Every request has an `id`. The answer repeats the id, so that the requester can match the two.
+//! One answer may cover several appends: it repeats the id of the newest of them. Messages can be
+//! lost, duplicated, delayed and reordered; the core tolerates all of that.
 
 use bytes::Bytes;
 
@@ -38,8 +38,8 @@ pub enum Body {
     PreVoteReply {
         /// Whether the sender of the answer would vote for the candidate.
         granted: bool,
-        /// The candidate's term when it sent the request, so that it can ignore answers to older
-        /// requests.
+        /// The candidate's term at the time of the request. It lets the candidate ignore answers to
+        /// older requests.
         request_term: Term,
         /// `Some` if the candidate is not a member. Holds the last position that the answering node
         /// knows to be committed.
@@ -49,8 +49,8 @@ pub enum Body {
     RequestVote {
         /// The candidate's last entry.
         last: LogPosition,
-        /// The current leader asked for this election (thesis 3.10), so recent contact with it is
-        /// no reason to refuse the vote.
+        /// The current leader asked for this election (thesis 3.10), so recent contact with that
+        /// leader is no reason to refuse the vote.
         transfer: bool,
     },
     /// The answer to [`Body::RequestVote`]. A granted vote is sent only after it is synced to disk.
@@ -73,12 +73,12 @@ pub enum Body {
         result: AppendResult,
     },
     /// Shows that the leader is alive (thesis 3.4) and, once a quorum answers, that it still leads
-    /// (thesis 6.4). Travels separately from appends, and may overtake them.
+    /// (thesis 6.4). Heartbeats travel separately from appends, and can overtake them.
     Heartbeat {
         /// The number of this heartbeat round within the term; the answer repeats it.
         round: u64,
-        /// The commit index, but at most what the receiver has acknowledged, so that it is always
-        /// safe to use.
+        /// The commit index, but at most what the receiver has acknowledged, so that the receiver
+        /// never commits an entry that differs from the leader's.
         commit: Index,
         /// The leader's actual commit index. Used only to show how far the receiver is behind.
         leader_commit: Index,
@@ -87,11 +87,11 @@ pub enum Body {
     HeartbeatReply {
         /// The round of the heartbeat.
         round: u64,
-        /// Up to here the follower's log is durable and equal to the leader's. Makes up for a lost
-        /// acknowledgement.
+        /// Up to here the follower's log is durable and equal to the leader's. This makes up for a
+        /// lost acknowledgement of an append.
         matched: Index,
-        /// Up to here the follower's log is equal to the leader's, at least in memory.
-        /// Distinguishes a lost append from a slow disk.
+        /// Up to here the follower's log is equal to the leader's, at least in memory. This lets
+        /// the leader distinguish a lost append from a slow disk.
         received: Index,
         /// Up to here the follower has applied the log; 0 while it restores its state from a
         /// snapshot.
@@ -139,8 +139,9 @@ pub enum AppendResult {
     Conflict {
         /// The index of the refused `prev`, so that a late refusal can be recognized.
         prev: Index,
-        /// Where to try next: the follower's last entry whose index and term are both at most those
-        /// of the refused position. This lets the leader skip a whole term after one refusal.
+        /// Where to try next: the follower's last entry with an index of at most `prev.index` and a
+        /// term of at most `prev.term` of the refused append. This lets the leader skip a whole
+        /// term after one refusal.
         hint: LogPosition,
     },
 }

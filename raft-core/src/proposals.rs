@@ -1,11 +1,11 @@
-//! The outcomes of proposals and reads, and the requests whose outcome is still open.
+//! The outcomes of proposals and reads, and the requests that have no outcome yet.
 //!
 //! An outcome never claims more than is known. A command counts as not applied only if it did not
-//! reach the log, or if an entry of a later term was committed at the same or a lower index. If its
-//! entry is truncated or this node loses leadership, the proposal keeps waiting, because the next
-//! leader may have the entry and commit it. If a snapshot covers the entry, a sync fails or the
-//! node stops, the outcome is unknown. This file uses no thread and no clock, and decides nothing
-//! about the log: the `replica` module reports which entries were applied.
+//! reach the log, or if an entry of a later term was committed at the same or a lower index. If the
+//! command's entry is truncated or this node loses leadership, the proposal keeps waiting, because
+//! the next leader might have the entry and commit it. If a snapshot covers the entry, a sync fails
+//! or the node stops, the outcome is unknown. This file uses no thread and no clock, and decides
+//! nothing about the log: the `replica` module reports which entries were applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,7 +107,8 @@ impl WaitingProposals {
     }
 
     fn take(&mut self, at: LogPosition) -> ProposalId {
-        let (id, deadline) = self.by_position.remove(&at).expect("a proposal waits at `at`");
+        let (id, deadline) =
+            self.by_position.remove(&at).expect("no proposal waits at this position");
         self.by_deadline.remove(&(deadline, at));
         id
     }
@@ -143,8 +144,8 @@ impl WaitingReads {
         }
     }
 
-    /// Records that the core has confirmed a read: it may be answered once `index` is applied.
-    /// Reads that have already ended are ignored.
+    /// Records that the core has confirmed a read. The read can be answered once `index` is
+    /// applied. Reads that have already ended are ignored.
     pub(crate) fn confirm(&mut self, id: ReadId, index: Index) {
         if let Some(read) = self.reads.get_mut(&id) {
             read.index = Some(index);
@@ -187,6 +188,7 @@ impl WaitingReads {
         self.by_deadline.first().map_or(Time::NEVER, |first| first.0)
     }
 
+    /// Removes a read. Returns whether it was still waiting.
     fn take(&mut self, id: ReadId) -> bool {
         let Some(read) = self.reads.remove(&id) else { return false };
         self.by_deadline.remove(&(read.deadline, id));

@@ -27,9 +27,9 @@ pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// use raft_core::prelude::*;
 ///
 /// #[derive(Default)]
-/// struct Words(Vec<Bytes>);
+/// struct WordList(Vec<Bytes>);
 ///
-/// impl StateMachine for Words {
+/// impl StateMachine for WordList {
 ///     type Reply = usize;
 ///     fn apply(&mut self, _at: LogPosition, word: &Bytes) -> usize {
 ///         if (1..=100).contains(&word.len()) {
@@ -51,7 +51,7 @@ pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// }
 ///
 /// # let dir = tempfile::tempdir()?;
-/// let node = Node::open(dir.path(), Words::default())?;
+/// let node = Node::open(dir.path(), WordList::default())?;
 /// assert_eq!(node.submit_bytes("hello").wait()?, 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -63,8 +63,8 @@ pub trait StateMachine: Send + 'static {
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply;
 
     /// Returns an immutable view of everything applied so far. The node processes no events during
-    /// this call, so it must return at once: share the data, do not copy it. The pieces are read on
-    /// another thread.
+    /// this call, so the call must return at once: share the data, do not copy it. The pieces of
+    /// the snapshot are read later, on another thread.
     fn snapshot(&self) -> Box<dyn SnapshotSource>;
 
     /// Replaces the state with a snapshot, one step per call. The pieces arrive exactly as they
@@ -89,7 +89,7 @@ pub trait SnapshotSource: Send {
     fn next_piece(&mut self) -> Option<Bytes>;
 }
 
-/// Every iterator over pieces is a source.
+/// Every iterator over pieces is a `SnapshotSource`.
 impl<I: Iterator<Item = Bytes> + Send> SnapshotSource for I {
     fn next_piece(&mut self) -> Option<Bytes> {
         self.next()

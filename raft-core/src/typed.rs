@@ -15,9 +15,9 @@ use crate::codec::user_value;
 use crate::state_machine::{Malformed, PIECE_BYTES_MAX, Restore, SnapshotSource, StateMachine};
 use crate::types::LogPosition;
 
-/// The first bytes of every typed command. All members skip an entry without this prefix: it was
-/// proposed by mistake. An entry that has the prefix but cannot be decoded comes from a newer
-/// program, and must not be skipped.
+/// The first bytes of every typed command. All members skip an entry without this prefix: such an
+/// entry was proposed as raw bytes by mistake. An entry that has the prefix but cannot be decoded
+/// comes from a newer program, and must not be skipped.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 
 /// A replicated state with its own commands and replies.
@@ -56,10 +56,10 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 ///
 /// # Size
 ///
-/// The node pauses while it takes a snapshot: it saves the state, and loads it once to check that
-/// the saved bytes are readable. The pause must be much shorter than the election timeout (400 ms).
-/// That limits the state to some tens of megabytes. For a larger state, implement [`StateMachine`],
-/// whose snapshots are streamed.
+/// The node pauses while it takes a snapshot: the node saves the state, and loads it once to check
+/// that the saved bytes are readable. The pause must be much shorter than the election timeout (400
+/// ms). That limits the state to some tens of megabytes. For a larger state, implement
+/// [`StateMachine`], whose snapshots are streamed.
 ///
 /// # Changing the types later
 ///
@@ -67,9 +67,10 @@ const COMMAND_PREFIX: &[u8] = b"\xfftyp";
 /// does not support `#[serde(flatten)]`, `untagged` and `skip_serializing_if`. Existing logs and
 /// snapshots must stay readable:
 ///
-/// - Add a variant at the *end* of the command enum, and submit it only when all members run the new
-///   program. Never change, remove or reorder variants. A node that meets a command which it cannot
-///   decode fails ([`NodeFailure::State`](crate::node::NodeFailure::State)) instead of skipping it.
+/// - Add a variant at the *end* of the command enum, and submit it only when all members run the
+///   new program. Never change, remove or reorder variants. A node that meets a command which it
+///   cannot decode fails ([`NodeFailure::State`](crate::node::NodeFailure::State)) instead of
+///   skipping it.
 /// - To change the fields of the state, write your own [`save`](TypedState::save) and
 ///   [`load`](TypedState::load), with a version number or in a format like JSON.
 pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
@@ -102,7 +103,7 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
 pub struct Typed<T> {
     state: T,
     /// The bytes received so far of the snapshot that is being restored.
-    restored: Vec<u8>,
+    restore_buffer: Vec<u8>,
     failure: OnceCell<Malformed>,
 }
 
@@ -110,7 +111,8 @@ impl<T: TypedState> Typed<T> {
     /// `initial` is the state before the first command. It must be the same on every member and at
     /// every start. If it cannot be saved and loaded, the node does not start.
     pub fn new(initial: T) -> Typed<T> {
-        let typed = Typed { state: initial, restored: Vec::new(), failure: OnceCell::new() };
+        let typed = Typed { state: initial, restore_buffer: Vec::new(), failure: OnceCell::new() };
+        // The bytes are not needed: `save` records a failure if they cannot be loaded again.
         typed.save();
         typed
     }
@@ -169,9 +171,9 @@ impl<T: TypedState> StateMachine for Typed<T> {
 
     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
         match step {
-            Restore::Begin => self.restored.clear(),
-            Restore::Piece(piece) => self.restored.extend_from_slice(&piece),
-            Restore::End => self.state = T::load(&std::mem::take(&mut self.restored))?,
+            Restore::Begin => self.restore_buffer.clear(),
+            Restore::Piece(piece) => self.restore_buffer.extend_from_slice(&piece),
+            Restore::End => self.state = T::load(&std::mem::take(&mut self.restore_buffer))?,
         }
         Ok(())
     }

@@ -21,7 +21,8 @@ use crate::membership::Membership;
 #[serde(transparent)]
 pub struct NodeId(pub u64);
 
-/// Identifies a cluster: a digest of its first membership. Printed as 16 hex digits.
+/// Identifies a cluster: a digest of its first membership (or random, for a recovered cluster).
+/// Printed as 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
@@ -66,8 +67,8 @@ pub struct Entry {
 /// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Empty: the first entry of a new leader, which lets it commit entries of earlier terms
-    /// (thesis 6.4).
+    /// An empty entry. A new leader appends one first, so that it can commit entries of earlier
+    /// terms (thesis 6.4).
     Noop,
     /// A command for the state machine. Log, network and state machine share its bytes without
     /// copying.
@@ -90,7 +91,7 @@ pub struct HardState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
-/// Identifies a proposal. Chosen by the proposer, who never uses it twice.
+/// Identifies a proposal. The proposer chooses the id, and never uses it twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 

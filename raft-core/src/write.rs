@@ -14,7 +14,7 @@ use crate::types::{Entry, HardState, Index, LogPosition, Payload, WriteId};
 /// truncation, new entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Its id: one more than that of the write before.
+    /// The id of this write: one more than the id of the previous write.
     pub id: WriteId,
     /// Operations on snapshot files, in this order.
     pub snapshots: Vec<SnapshotWrite>,
@@ -27,7 +27,7 @@ pub struct Write {
 }
 
 /// An operation on snapshot files. A snapshot is used only if the log contains its *mark*, a record
-/// that names it.
+/// that names the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotWrite {
     /// A chunk of a snapshot from the leader. Chunks come in order; offset 0 starts a new transfer

@@ -2,8 +2,8 @@
 //!
 //! Such work keeps a core busy for seconds. A thread that becomes ready has to wait for the end of
 //! the current time slice, which lasts some milliseconds. A request passes through several threads,
-//! so on a machine with few cores it would wait several times. To avoid that, long work calls
-//! [`yield_if_due`] after each short step.
+//! so on a machine with few cores the request would wait several times. To avoid that, long work
+//! calls [`yield_if_due`] after each short step.
 //!
 //! Yielding costs almost nothing if no other thread is ready. It changes no result, so code that
 //! has to be deterministic may call it.
@@ -16,22 +16,22 @@ use std::time::{Duration, Instant};
 /// value adds system calls.
 const YIELD_INTERVAL_MIN: Duration = Duration::from_micros(50);
 
-/// A thread that has yielded may wait for a whole time slice of another program. It then works for
-/// a third of that time before it yields again, so that it keeps a quarter of a core on a machine
-/// that is always busy.
+/// A thread that has yielded might have to wait for a whole time slice of another program. Before
+/// it yields again, the thread therefore works for a third of the time that it waited. So it keeps
+/// a quarter of a core even on a machine that is always busy.
 const WAIT_TO_WORK_RATIO: u32 = 3;
 
 /// Gives the core to a thread that waits for one, unless the calling thread has done so recently.
 /// To be called after each step of long work, about every 100 us.
 pub fn yield_if_due() {
     thread_local! {
-        static DUE: Cell<Option<Instant>> = const { Cell::new(None) };
+        static NEXT_YIELD_AT: Cell<Option<Instant>> = const { Cell::new(None) };
     }
     let before = Instant::now();
-    if DUE.get().is_none_or(|due| due <= before) {
+    if NEXT_YIELD_AT.get().is_none_or(|due| due <= before) {
         thread::yield_now();
         let after = Instant::now();
-        DUE.set(Some(after + work_time_after_yield(after - before)));
+        NEXT_YIELD_AT.set(Some(after + work_time_after_yield(after - before)));
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A wrong file replaces the correct one for a while, as if an operator had restored the
 //! wrong backup. The module `wrong_files` generates the wrong contents. This module replaces the
-//! file, durably, while no process runs on the disk. Only fully synced files are replaced, so a
-//! crash cannot change what the original file contains.
+//! correct file, durably, while no process runs on the disk. Only fully synced files are replaced,
+//! so a crash cannot change what the original file contains.
 //!
 //! On an encrypted disk, the processes encrypt their files before they write them. So crashes and
 //! damage affect the encrypted bytes.
@@ -37,10 +37,10 @@ struct DiskExtras {
     /// Every call takes this much longer.
     extra_delay: Duration,
     /// The random stream for the durations of calls.
-    durations: Rng,
+    duration_rng: Rng,
     /// The random stream for the salts of encrypted files; `None` if the disk is not encrypted.
-    salts: Option<Rng>,
-    replaced: Option<ReplacedFile>,
+    salt_rng: Option<Rng>,
+    replaced_file: Option<ReplacedFile>,
 }
 
 /// A file that was replaced by a wrong one.
@@ -76,9 +76,9 @@ impl MachineDisk {
         let extras = DiskExtras {
             latency: DiskLatency::default(),
             extra_delay: Duration::ZERO,
-            durations: Rng::stream(seed, "a disk's time", 0),
-            salts: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
-            replaced: None,
+            duration_rng: Rng::stream(seed, "a disk's time", 0),
+            salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
+            replaced_file: None,
         };
         let disk = SimulatedDisk::new(seed);
         if is_encrypted {
@@ -106,21 +106,21 @@ impl MachineDisk {
     /// The contents of a file as a process sees them; `None` when it does not exist.
     pub fn contents(&self, path: &str) -> Option<Vec<u8>> {
         let stored = self.disk.contents(path)?;
-        let is_encrypted = self.extras().salts.is_some();
+        let is_encrypted = self.extras().salt_rng.is_some();
         Some(if is_encrypted { decrypt_file(SECRET, &stored) } else { stored })
     }
 
     /// Draws a random salt. Returns `None` if the disk is not encrypted.
     fn new_salt(&self) -> Option<[u8; 32]> {
         let mut extras = self.extras();
-        let salts = extras.salts.as_mut()?;
+        let salt_rng = extras.salt_rng.as_mut()?;
         let mut salt = [0; 32];
-        salt.as_chunks_mut::<8>().0.iter_mut().for_each(|it| *it = salts.bits().to_le_bytes());
+        salt.as_chunks_mut::<8>().0.iter_mut().for_each(|it| *it = salt_rng.bits().to_le_bytes());
         Some(salt)
     }
 
     /// Lets `after` operations of the kind in `error` succeed, and makes the next such operation
-    /// fail. The fault stays armed across crashes.
+    /// fail. The fault stays armed (pending) across crashes.
     pub fn inject(&self, error: DiskError, after: u32) {
         let nth = u64::from(after) + 1;
         match error {
@@ -151,7 +151,7 @@ impl MachineDisk {
     pub fn random_call_duration(&self) -> Duration {
         let mut extras = self.extras();
         let DiskLatency { sync_min, sync_max } = extras.latency;
-        extras.extra_delay + extras.durations.log_uniform_duration(sync_min, sync_max)
+        extras.extra_delay + extras.duration_rng.log_uniform_duration(sync_min, sync_max)
     }
 
     /// Ends all faults: none is armed, the disk has room, and calls take their normal time.
@@ -164,23 +164,24 @@ impl MachineDisk {
     /// Removes everything, durably, and ends the processes on the disk. Armed faults stay armed.
     pub fn wipe(&self) {
         self.disk.wipe();
-        self.extras().replaced = None;
+        self.extras().replaced_file = None;
     }
 
-    /// Damages stored bytes or a whole file. `None` if nothing can be damaged, or while there is a
-    /// wrong file on the disk, because [`MachineDisk::restore_file`] has to find that file
-    /// unchanged.
+    /// Damages stored bytes or a whole file. Returns `None` if nothing can be damaged. Also does
+    /// nothing while a wrong file is on the disk, because [`MachineDisk::restore_file`] has to find
+    /// that file unchanged.
     pub fn rot(&self, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
         if self.wrong_file().is_some() { None } else { self.disk.rot(rot, kind) }
     }
 
-    /// The paths of all files of this kind that may be replaced, sorted: they are durable,
+    /// The paths of all files of this kind that can be replaced, sorted: they are durable,
     /// undamaged and not too large.
     pub fn replaceable_files(&self, kind: FileKind) -> Vec<String> {
         self.disk.intact_files(kind, REPLACED_BYTES_MAX)
     }
 
-    /// Replaces the contents of a file by these bytes, durably. No process may run on the disk.
+    /// Replaces the contents of a file by these bytes, durably. Call this only while no process
+    /// runs on the disk.
     ///
     /// # Panics
     ///
@@ -191,13 +192,17 @@ impl MachineDisk {
             Some(salt) => self.disk.put(path, &encrypt_file(SECRET, salt, &wrong_bytes)),
             None => self.disk.put(path, &wrong_bytes),
         }
-        let replaced = ReplacedFile { path: path.to_owned(), original_bytes, wrong, wrong_bytes };
-        assert!(self.extras().replaced.replace(replaced).is_none(), "a file is already replaced");
+        let replaced_file =
+            ReplacedFile { path: path.to_owned(), original_bytes, wrong, wrong_bytes };
+        assert!(
+            self.extras().replaced_file.replace(replaced_file).is_none(),
+            "a file is already replaced"
+        );
     }
 
     /// The wrong file on the disk, if there is one.
     pub fn wrong_file(&self) -> Option<WrongFile> {
-        self.extras().replaced.as_ref().map(|replaced| replaced.wrong)
+        self.extras().replaced_file.as_ref().map(|replaced_file| replaced_file.wrong)
     }
 
     /// Restores the original file if the wrong one is unchanged. Returns whether it did.
@@ -206,10 +211,10 @@ impl MachineDisk {
     ///
     /// If there is no wrong file.
     pub fn restore_file(&self) -> bool {
-        let replaced = self.extras().replaced.take().expect("a file was replaced");
-        let is_unchanged = self.contents(&replaced.path) == Some(replaced.wrong_bytes);
+        let replaced_file = self.extras().replaced_file.take().expect("a file was replaced");
+        let is_unchanged = self.contents(&replaced_file.path) == Some(replaced_file.wrong_bytes);
         if is_unchanged {
-            self.disk.put(&replaced.path, &replaced.original_bytes);
+            self.disk.put(&replaced_file.path, &replaced_file.original_bytes);
         }
         is_unchanged
     }
@@ -229,8 +234,8 @@ impl Deref for MachineDisk {
 
 impl WrongFile {
     /// Whether a node has to refuse to start with this file. The only exception is an inconsistent
-    /// snapshot from a buggy program: the node may ignore it, if it has an older snapshot and the
-    /// log after that.
+    /// snapshot from a buggy program: a node that has an older snapshot and the log after it is
+    /// allowed to ignore the inconsistent one.
     pub fn must_be_refused(&self) -> bool {
         self.kind != FileKind::Snapshot || self.origin != Origin::BuggyProgram
     }

@@ -209,8 +209,8 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                     let is_time_over =
                         args.seconds.is_some_and(|limit| limit <= began.elapsed().as_secs())
                             && args.at_least.is_none_or(|at_least| at_least <= number);
-                    let has_failed = has_enough_failures.load(Ordering::Relaxed);
-                    if args.seeds <= number || is_time_over || has_failed {
+                    let should_stop = has_enough_failures.load(Ordering::Relaxed);
+                    if args.seeds <= number || is_time_over || should_stop {
                         return;
                     }
                     let seed = first.wrapping_add(number);
@@ -243,12 +243,18 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
     Ok(print_report(args, first, &report, began.elapsed())?)
 }
 
-/// Prints the results of many runs, and writes the plans of those that failed.
-fn print_report(args: &Args, first: u64, report: &Report, took: Duration) -> io::Result<bool> {
+/// Prints the results of many runs, and writes the plans of those that failed. Returns whether all
+/// runs passed and, with `--at-least`, met the coverage goals.
+fn print_report(
+    args: &Args,
+    first: u64,
+    report: &Report,
+    elapsed_time: Duration,
+) -> io::Result<bool> {
     let mut out = io::stdout().lock();
-    let (seeds, seconds) = (report.seeds, took.as_secs_f64());
+    let (seeds, seconds) = (report.seeds, elapsed_time.as_secs_f64());
     writeln!(out, "{seeds} seeds from {first} in {seconds:.1} s: {}", report.status_line())?;
-    report.print(took, &mut out)?;
+    report.print(elapsed_time, &mut out)?;
     if args.marks {
         report.print_marks(&mut out)?;
     }
@@ -291,7 +297,7 @@ mod tests {
 
     /// Regression: `--html` and `--shrink` used to be silently ignored when many seeds were run.
     #[test]
-    fn a_page_and_a_smaller_plan_need_a_single_run() {
+    fn html_and_shrink_need_a_seed_or_a_plan() {
         let is_valid = |args: &str| Args::try_parse_from(args.split(' ')).is_ok();
         for option in ["--html page.html", "--shrink"] {
             assert!(!is_valid(&format!("sim {option}")), "{option}");

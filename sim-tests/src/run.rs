@@ -49,7 +49,7 @@ pub fn run_with_page<A: Checked>(plan: Plan, name: &str) -> (RunSummary, String)
     (summary, html)
 }
 
-/// A world that also has the checkers of the application.
+/// Builds the simulation of the plan, including the checkers of the application.
 fn world<A: Checked>(plan: Plan) -> World<A> {
     let mut world = World::new(plan);
     A::checkers().into_iter().for_each(|checker| world.add_observer(checker));

@@ -14,8 +14,8 @@ use crate::plan::{ClientOp, OpKind, generate};
 use crate::rules::Violation;
 use crate::run::run;
 
-/// How many seeds to try to find a plan (the settings and faults of a run) with the requested
-/// number of voters. This is enough for every supported cluster size.
+/// The maximum number of seeds that are searched for a plan (the settings and faults of a run) with
+/// the requested number of voters. This is enough for every supported cluster size.
 const SEEDS_PER_RUN_MAX: usize = 1000;
 
 /// A state that [`simulate`] can test. Its replies must implement `Hash`.
@@ -26,7 +26,8 @@ pub trait Simulated: TypedState<Reply: Hash> + Default + fmt::Debug {
     /// Builds a client command from 64 random bits.
     fn command(random: u64) -> Self::Command;
 
-    /// Checks an invariant of the state. It is called on every node, at every 16th entry.
+    /// Checks an invariant of the state. The simulator calls this on every node, at every 16th log
+    /// entry.
     ///
     /// # Errors
     ///
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_breaks_its_rule_or_is_not_deterministic_is_found() {
+    fn simulate_reports_a_broken_invariant_and_nondeterminism() {
         assert!(simulate::<Sum>(3, 5).unwrap_err().to_string().contains("the sum is odd"));
         IS_NONDETERMINISTIC.store(true, Ordering::Relaxed);
         assert!(matches!(simulate::<Sum>(3, 5), Err(SimulationError::Broken { .. })));

@@ -28,7 +28,7 @@ struct Node {
     rng: Rng,
     /// The process, while one runs.
     running: Option<(DataDir, Storage)>,
-    /// Every entry that was written and is not known to be lost, from index 1 on.
+    /// All written entries from index 1 on, except those that a restart showed to be lost.
     entries: Vec<Entry>,
     /// How many of `entries` were acknowledged.
     acknowledged: usize,
@@ -256,11 +256,11 @@ fn arm_random_fault(disk: &MachineDisk, rng: &mut Rng) {
 }
 
 #[test]
-fn acknowledged_data_survives_everything_except_damage() {
+fn acknowledged_data_survives_crashes_and_disk_errors() {
     let (mut crashes, mut losses, mut damages) = (0, 0, 0);
     for seed in 0..400 {
         let mut node = Node::new(seed);
-        let allowed = if seed % 4 == 0 { Crash::PowerAndDamage } else { Crash::Power };
+        let power_crash = if seed % 4 == 0 { Crash::PowerAndDamage } else { Crash::Power };
         let mut damaged = false;
         for _ in 0..60 {
             let mut rng = node.rng.clone();
@@ -285,7 +285,7 @@ fn acknowledged_data_survives_everything_except_damage() {
                 Ok(()) if !node.rng.chance_ppm(100_000) => continue,
                 _ => {}
             }
-            let crash = *node.rng.pick(&[Crash::Process, allowed, allowed]);
+            let crash = *node.rng.pick(&[Crash::Process, power_crash, power_crash]);
             let effects = node.crash(crash);
             damaged |= effects.damage;
             losses += u64::from(effects.lost_anything());
@@ -303,13 +303,15 @@ fn damage_is_reported_or_does_no_harm() {
     let mut reported = [[0; 3]; 6];
     let mut damaged_files = [[0; 3]; 6];
     for seed in 0..1800 {
-        let (rot_at, kind_at) = (seed as usize % 6, [0, 0, 1, 2][seed as usize / 6 % 4]);
+        let (rot_index, kind_index) = (seed as usize % 6, [0, 0, 1, 2][seed as usize / 6 % 4]);
         let mut node = Node::new(seed);
         node.start().unwrap();
-        let before = node.rng.below(40);
-        (0..before).for_each(|_| node.random_operation().unwrap());
-        let Some(damaged_file) = node.disk.rot(rots[rot_at], kinds[kind_at]) else { continue };
-        damaged_files[rot_at][kind_at] += 1;
+        let operations = node.rng.below(40);
+        (0..operations).for_each(|_| node.random_operation().unwrap());
+        let Some(damaged_file) = node.disk.rot(rots[rot_index], kinds[kind_index]) else {
+            continue;
+        };
+        damaged_files[rot_index][kind_index] += 1;
         // The running process notices the damage only if it tries to remove a file that is gone.
         // In 70% of the runs, nothing more is written, so that a damaged last batch remains the
         // last one. Recovery must not mistake it for a batch that was never written.
@@ -317,7 +319,7 @@ fn damage_is_reported_or_does_no_harm() {
         for _ in 0..after {
             if let Err(error) = node.random_operation() {
                 assert!(
-                    rots[rot_at] == Rot::Gone || error.is_damage(),
+                    rots[rot_index] == Rot::Gone || error.is_damage(),
                     "{damaged_file:?}: {error}"
                 );
                 break;
@@ -328,15 +330,15 @@ fn damage_is_reported_or_does_no_harm() {
         // If `start` succeeds, it has checked that no acknowledged data is missing.
         if let Err(error) = node.start() {
             assert!(error.is_damage(), "{damaged_file:?}: {error}");
-            reported[rot_at][kind_at] += 1;
+            reported[rot_index][kind_index] += 1;
         }
     }
-    for (rot_at, rot) in rots.iter().enumerate() {
-        for (kind_at, kind) in kinds.iter().enumerate() {
+    for (rot_index, rot) in rots.iter().enumerate() {
+        for (kind_index, kind) in kinds.iter().enumerate() {
             // Not all damage is reported: it is harmless in a file that was removed since, or in a
             // snapshot if an older snapshot exists.
             let (reported, damaged_files) =
-                (reported[rot_at][kind_at], damaged_files[rot_at][kind_at]);
+                (reported[rot_index][kind_index], damaged_files[rot_index][kind_index]);
             let reported_min = if *kind == FileKind::Snapshot { 0 } else { damaged_files / 4 };
             assert!(
                 20 < damaged_files && reported_min <= reported,
@@ -357,23 +359,23 @@ fn wrong_files_are_refused_and_not_changed() {
     for seed in 0..500 {
         let mut node = Node::new(seed);
         node.start().unwrap();
-        let before = node.rng.below(60);
-        (0..before).for_each(|_| node.random_operation().unwrap());
+        let operations = node.rng.below(60);
+        (0..operations).for_each(|_| node.random_operation().unwrap());
         node.crash(Crash::Process);
         let kind =
             [FileKind::Wal, FileKind::Wal, FileKind::Snapshot, FileKind::Meta][seed as usize % 4];
         let Some(path) = node.disk.replaceable_files(kind).last().cloned() else { continue };
-        let right = node.disk.contents(&path).unwrap();
+        let original = node.disk.contents(&path).unwrap();
         let origins = [Origin::Cluster, Origin::Newer, Origin::BuggyProgram, Origin::BuggyProgram];
         for origin in origins.into_iter().chain([Origin::Machine(Machine(1))]) {
             let bytes = if let Origin::Machine(_) = origin {
                 let other = Node::new(seed + 1).disk;
                 other.replaceable_files(kind).first().map(|path| other.contents(path).unwrap())
             } else {
-                forge(kind, right.clone(), origin, &mut node.rng)
+                forge(kind, original.clone(), origin, &mut node.rng)
             };
             let Some(bytes) = bytes else { continue };
-            assert_ne!(bytes, right, "{path} of {origin:?}");
+            assert_ne!(bytes, original, "{path} of {origin:?}");
             let wrong = WrongFile { fault: 0, kind, origin };
             node.disk.replace_file(&path, bytes, wrong);
             assert_eq!(node.disk.wrong_file(), Some(wrong));
@@ -386,8 +388,8 @@ fn wrong_files_are_refused_and_not_changed() {
                     ignored += 1;
                     node.crash(Crash::Process);
                     assert!(node.disk.restore_file(), "{path} of {origin:?} was changed");
-                    // The restored snapshot may be newer than the one from which this start
-                    // recovered, so the test of this file ends here.
+                    // The original snapshot, which is now back in place, might be newer than the
+                    // one from which this start recovered, so the test of this file ends here.
                     break;
                 }
                 Err(error) => {
@@ -411,7 +413,7 @@ fn wrong_files_are_refused_and_not_changed() {
 }
 
 #[test]
-fn each_kind_of_rot_changes_only_data_whose_loss_can_be_noticed() {
+fn simulated_rot_changes_only_bytes_that_recovery_can_check() {
     let rots = [Rot::Flip, Rot::Zero, Rot::Stale, Rot::Misdirected, Rot::Cut, Rot::Gone];
     let mut damaged_files = [0; 6];
     for seed in 0..600 {

@@ -65,8 +65,8 @@ fn the_corpora_show_no_bug() {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, expected).unwrap();
         }
-        let found = fs::read(&path).unwrap_or_default();
-        assert!(found == *expected, "{target}/{name} is out of date; UPDATE=1 regenerates it");
+        let on_disk = fs::read(&path).unwrap_or_default();
+        assert!(on_disk == *expected, "{target}/{name} is out of date; UPDATE=1 regenerates it");
     }
     for (name, target) in targets::TARGETS {
         let mut inputs = 0;
@@ -265,7 +265,8 @@ fn files() -> Vec<Seed> {
 }
 
 /// Writes a real log, and encodes it as input for the `log` fuzz target: a list of steps that
-/// rebuild the log. A step is a record, the end of a batch (0), or a new segment (7).
+/// rebuild the log. A step is a record, the end of a batch (the byte 0), or a new segment (the byte
+/// 7).
 fn log_steps(disk: &SimulatedDisk, meta: &Meta, snapshot: SnapshotMeta) -> Vec<u8> {
     let options = StorageOptions {
         segment_bytes_first: 16 << 10,
@@ -307,7 +308,7 @@ fn log_steps(disk: &SimulatedDisk, meta: &Meta, snapshot: SnapshotMeta) -> Vec<u
                 steps.extend(record.payload);
             }
             steps.push(0);
-            offset += batch.extent();
+            offset += batch.padded_length();
         }
     }
     steps

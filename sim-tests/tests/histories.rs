@@ -29,14 +29,14 @@ fn every_recorded_history_gets_its_known_verdict() {
     assert!(50 < verdicts.len(), "too few histories have a known verdict");
     for (name, expected) in &verdicts {
         let text = fs::read_to_string(folder.join(name)).unwrap();
-        let found = match name.ends_with(".log") {
+        let result = match name.ends_with(".log") {
             true => search(&Register, &parse_register(&text), STEPS_MAX),
             false => check_keys(&text),
         };
-        hardest = hardest.max((found.steps, name.clone()));
+        hardest = hardest.max((result.steps, name.clone()));
         let verdict = if *expected { Verdict::Linearizable } else { Verdict::NotLinearizable };
-        if found.verdict != verdict {
-            wrong.push(format!("{name}: {verdict:?} expected, found {found:?}"));
+        if result.verdict != verdict {
+            wrong.push(format!("{name}: {verdict:?} expected, found {result:?}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

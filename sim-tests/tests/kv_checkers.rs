@@ -90,7 +90,7 @@ fn long_histories_need_few_steps_per_operation() {
             };
             let history = linearizable_history(&mut Rng::new(seed), shape);
             let stats = black_box::check(&history, &[], black_box::STEPS_MAX).expect("B accepts");
-            assert!(3_000 < stats.operations, "most operations are searched");
+            assert!(3_000 < stats.operations, "too few operations were searched");
             assert!(
                 stats.steps < steps_per_operation_max * stats.operations,
                 "one answer in {operations_per_lost_answer} is lost: {stats:?}"
@@ -126,7 +126,7 @@ fn the_order_of_the_log_makes_the_search_short() {
 #[test]
 fn search_and_brute_force_agree_on_small_histories() {
     let mut rng = Rng::new(2);
-    let (mut correct, mut searches) = (0, 0);
+    let (mut linearizable_count, mut searches) = (0, 0);
     let rounds = 100_000 * repeat_factor();
     for round in 0..rounds {
         let operations = 2 + rng.below(5);
@@ -138,27 +138,27 @@ fn search_and_brute_force_agree_on_small_histories() {
             for _ in 0..rng.below(3) {
                 mutate_call(&mut rng, &mut calls);
             }
-            let found = search(&model, &calls, u64::MAX);
+            let result = search(&model, &calls, u64::MAX);
             let is_linearizable = brute_force::is_linearizable(&model, &calls);
-            let is_found = found.verdict == Verdict::Linearizable;
+            let is_found = result.verdict == Verdict::Linearizable;
             assert_eq!(is_found, is_linearizable, "round {round}: {calls:#?}");
             if is_found {
-                assert_order(&model, &calls, &found.order);
+                assert_order(&model, &calls, &result.order);
             }
-            correct += usize::from(is_linearizable);
+            linearizable_count += usize::from(is_linearizable);
             searches += 1;
         }
     }
     assert!(
-        searches / 3 < correct && correct < searches * 19 / 20,
-        "both verdicts are common: {correct}"
+        searches / 3 < linearizable_count && linearizable_count < searches * 19 / 20,
+        "one verdict is too rare; linearizable: {linearizable_count}"
     );
 }
 
 #[test]
 fn search_and_brute_force_agree_on_transactions_over_two_keys() {
     let mut rng = Rng::new(3);
-    let mut correct = 0;
+    let mut linearizable_count = 0;
     let rounds = 20_000 * repeat_factor();
     for round in 0..rounds {
         let calls = random_transactions(&mut rng);
@@ -166,11 +166,11 @@ fn search_and_brute_force_agree_on_transactions_over_two_keys() {
         let is_found = search(&model, &calls, u64::MAX).verdict == Verdict::Linearizable;
         let is_linearizable = brute_force::is_linearizable(&model, &calls);
         assert_eq!(is_found, is_linearizable, "round {round}: {calls:#?}");
-        correct += usize::from(is_linearizable);
+        linearizable_count += usize::from(is_linearizable);
     }
     assert!(
-        rounds / 20 < correct && correct < rounds * 19 / 20,
-        "both verdicts are common: {correct}"
+        rounds / 20 < linearizable_count && linearizable_count < rounds * 19 / 20,
+        "one verdict is too rare; linearizable: {linearizable_count}"
     );
 }
 
@@ -227,18 +227,18 @@ fn assert_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
     use sim_tests::kv::linearizability::Model;
     let mut states = vec![model.initial()];
     for (place, &at) in order.iter().enumerate() {
-        assert!(!order[..place].contains(&at), "a call is in the order once");
+        assert!(!order[..place].contains(&at), "a call appears twice in the order");
         let mut next = Vec::new();
         states.iter().for_each(|state| model.step(state, &calls[at].op, &mut next));
         states = next;
-        assert!(!states.is_empty(), "the order explains every answer");
+        assert!(!states.is_empty(), "the order does not explain an answer");
         for &later in &order[place + 1..] {
             let in_time = calls[later].end.is_none_or(|end| calls[at].begin <= end);
-            assert!(in_time, "a call that ended before another began comes first");
+            assert!(in_time, "the order contradicts real time");
         }
     }
     let is_in = |at: usize| calls[at].end.is_none() || order.contains(&at);
-    assert!((0..calls.len()).all(is_in), "every ended call is in the order");
+    assert!((0..calls.len()).all(is_in), "an ended call is missing from the order");
 }
 
 /// A few transactions over two keys, with random answers. Only some of these histories are
@@ -330,8 +330,8 @@ fn one_changed_read_is_caught_or_still_linearizable() {
         let history = history.with_ending(id, ending);
         changes += 1;
 
-        let found = white_box::check(&history).expect_err("A knows the state of the store");
-        assert_eq!(found.operations, [id], "{}", found.explain(&history));
+        let error = white_box::check(&history).expect_err("A knows the state of the store");
+        assert_eq!(error.operations, [id], "{}", error.explain(&history));
         if black_box::check(&history, &[], black_box::STEPS_MAX).is_ok() {
             let searches = black_box::search_inputs(&history).unwrap();
             let is_linearizable =
@@ -462,8 +462,8 @@ impl HistoryWriter {
     /// Asserts that checker A reports an error containing `words`, and that B reports an error too.
     fn assert_both_fail(&self, words: &str) {
         self.assert_a_fails(words);
-        let found = black_box::check(&self.history, &[], black_box::STEPS_MAX);
-        found.expect_err("B finds an error");
+        let result = black_box::check(&self.history, &[], black_box::STEPS_MAX);
+        result.expect_err("B finds an error");
     }
 
     /// Asserts that checker A reports an error containing `words`, and that B reports none.
@@ -524,7 +524,7 @@ fn a_stale_read_is_caught() {
         "took effect at entry 1, but entry 2 was already answered before it began",
     );
     let read = writer.history.operations().last().unwrap();
-    assert!(white_box::check_order(read).is_err(), "found as soon as the read has ended");
+    assert!(white_box::check_order(read).is_err(), "`check_order` missed the stale read");
 }
 
 #[test]
@@ -656,7 +656,7 @@ fn a_read_of_a_value_not_yet_written_is_caught() {
 }
 
 #[test]
-fn an_entry_belongs_to_one_operation_with_the_same_command() {
+fn an_entry_without_exactly_one_matching_operation_is_caught() {
     let mut writer = HistoryWriter::default();
     let other = writer.begin(put("a"));
     writer.put("a", 1, 1);
@@ -689,7 +689,7 @@ fn a_revision_that_goes_back_is_caught() {
 }
 
 #[test]
-fn a_delete_that_found_nothing_is_caught() {
+fn a_delete_with_a_wrong_count_is_caught() {
     let delete = || Request::Delete { key: key(), condition: Condition::default() };
     for (deleted, revision, is_correct) in [(1, 3, true), (0, 2, false), (2, 3, false)] {
         let mut writer = HistoryWriter::default();

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The layers of one crate: a module uses its own layer and lower ones. A submodule that is not
-/// listed belongs to the layer of its parent.
+/// The layers of one crate. A module is allowed to use only its own layer and lower ones. A
+/// submodule that is not listed belongs to the layer of its parent.
 struct Layers {
     source: &'static str,
     modules: &'static [(&'static str, u8)],
@@ -181,7 +181,7 @@ fn modules_use_their_own_layer_and_lower_ones() {
 
 /// The parts of the simulated world do not use `World`, which contains them.
 #[test]
-fn only_events_use_the_simulated_world() {
+fn only_event_handlers_use_the_world_type() {
     let world = root().join("sim-tests/src/world");
     for file in rust_files(&world) {
         let is_allowed = file.ends_with("world/mod.rs") || file.starts_with(world.join("events"));
@@ -203,9 +203,10 @@ fn fronts_use_neither_each_other_nor_the_transport() {
         for used in used_modules(&names_in_file(&file)) {
             // `web` holds only the files of the web page, which the HTTP API serves.
             let allowed = [&own, "access", "shared", "web"];
-            let other = used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
+            let is_other_front =
+                used.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
-                !other && !used.starts_with("cluster::transport"),
+                !is_other_front && !used.starts_with("cluster::transport"),
                 "{}: must not use {used}",
                 file.display()
             );
@@ -257,8 +258,12 @@ fn forbidden_names_do_not_appear() {
 #[test]
 fn only_the_real_disk_opens_files() {
     for file in rust_files(&root().join("raft-core/src")) {
-        let real = file.ends_with("storage/disk.rs");
-        assert!(real || !has_word(&names_in_file(&file), "std::fs"), "{}: std::fs", file.display());
+        let is_real_disk = file.ends_with("storage/disk.rs");
+        assert!(
+            is_real_disk || !has_word(&names_in_file(&file), "std::fs"),
+            "{}: std::fs",
+            file.display()
+        );
     }
 }
 

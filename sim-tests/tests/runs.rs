@@ -83,8 +83,8 @@ fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
 
 #[test]
 fn a_seed_gives_the_same_summary_twice() {
-    let with_moves = (0..).find(|seed| 1 < generate(*seed).clusters);
-    for seed in (0..4).chain(with_moves) {
+    let seed_with_moves = (0..).find(|seed| 1 < generate(*seed).clusters);
+    for seed in (0..4).chain(seed_with_moves) {
         let first = run::run::<Kv>(generate(seed));
         let second = run::run::<Kv>(generate(seed));
         assert_eq!(first, second, "seed {seed}");
@@ -123,6 +123,6 @@ fn printing_the_transcript_changes_nothing() {
     let quiet = run::run::<Kv>(generate(6));
     let there = Command::new(env!("CARGO_BIN_EXE_sim")).args(["6", "--trace"]).output().unwrap();
     let output = String::from_utf8(there.stdout).unwrap();
-    assert!(1_000 < output.lines().count(), "the transcript is printed");
+    assert!(1_000 < output.lines().count(), "the transcript is missing or too short");
     assert!(output.trim_end().ends_with(&format!("{:032x}", quiet.hash)), "{output}");
 }

@@ -2,9 +2,10 @@
 //!
 //! This module exists for comparison, and for programs that still use the draft. This store does
 //! *not* place its keys by the draft. In the draft, the owner depends only on the low ten bits of
-//! the key's hash, so the load is uneven, and changing a load factor moves more keys than necessary
-//! (see `docs/carp.md`). If the member with the highest score is down, the draft sends requests to
-//! the runner-up. That is fine for a cache, but not for a store.
+//! the key's hash, so the load is uneven. Also, changing a member's weight moves more keys than
+//! necessary (see `docs/carp.md`). If the member with the highest score is down, the draft sends
+//! requests to the runner-up. That is fine for a cache, but in a store the runner-up does not have
+//! the data.
 //!
 //! Where the draft leaves details open, this implementation chooses as follows: bytes are unsigned;
 //! names are compared in lower case (ASCII); a tie goes to the lower name in byte order; real
@@ -62,8 +63,8 @@ pub fn multipliers(load_factors: &[u32]) -> Vec<f64> {
 
     let mut multipliers = vec![0.0; load_factors.len()];
     let (mut previous_share, mut previous_multiplier, mut product) = (0.0, 0.0f64, 1.0);
-    for (done, at) in ascending.into_iter().enumerate() {
-        let remaining = (load_factors.len() - done) as f64;
+    for (done_count, at) in ascending.into_iter().enumerate() {
+        let remaining = (load_factors.len() - done_count) as f64;
         let share = f64::from(load_factors[at]) / total;
         let power =
             remaining * (share - previous_share) / product + previous_multiplier.powf(remaining);
@@ -172,7 +173,7 @@ impl ProxyArray {
         let hash = key_hash(key);
         self.members
             .iter()
-            .min_by(|a, b| better_first(hash, a, b))
+            .min_by(|a, b| compare_best_first(hash, a, b))
             .expect("`new` rejects an empty list of members")
     }
 
@@ -180,12 +181,12 @@ impl ProxyArray {
     pub fn rank(&self, key: &[u8]) -> Vec<&DraftMember> {
         let hash = key_hash(key);
         let mut members: Vec<&DraftMember> = self.members.iter().collect();
-        members.sort_by(|a, b| better_first(hash, a, b));
+        members.sort_by(|a, b| compare_best_first(hash, a, b));
         members
     }
 }
 
-fn better_first(key_hash: u32, a: &DraftMember, b: &DraftMember) -> Ordering {
+fn compare_best_first(key_hash: u32, a: &DraftMember, b: &DraftMember) -> Ordering {
     b.score(key_hash).total_cmp(&a.score(key_hash)).then_with(|| a.name.cmp(&b.name))
 }
 
@@ -203,7 +204,7 @@ mod tests {
                 for (other_load, other_x) in loads.iter().zip(&multipliers) {
                     assert!(
                         other_load < load || x <= other_x,
-                        "a higher load has a larger multiplier"
+                        "a higher load factor got a smaller multiplier"
                     );
                 }
             }

@@ -21,7 +21,7 @@ use super::{DraftError, MEMBERS_MAX, ProxyArray};
 /// The maximum length of a table's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1 << 20;
 
-const VERSION_LINE: &str = "Proxy Array Information/";
+const VERSION_PREFIX: &str = "Proxy Array Information/";
 const VERSION: &str = "1.0";
 
 /// A membership table.
@@ -137,7 +137,7 @@ impl MembershipTable {
         let mut lines = text.lines().enumerate().map(|(before, line)| (before + 1, line));
 
         let (_, first) = lines.next().ok_or(TableError::MissingLine { line: 1 })?;
-        let version = first.strip_prefix(VERSION_LINE).ok_or(TableError::NotATable)?;
+        let version = first.strip_prefix(VERSION_PREFIX).ok_or(TableError::NotATable)?;
         if version != VERSION {
             return Err(TableError::Version(version.chars().take(40).collect()));
         }
@@ -187,7 +187,7 @@ impl MembershipTable {
             return Err(TableError::TooManyMembers);
         }
         let mut text = format!(
-            "{VERSION_LINE}{VERSION}\r\nArrayEnabled: {}\r\nConfigID: {}\r\nArrayName: {name}\r\n\
+            "{VERSION_PREFIX}{VERSION}\r\nArrayEnabled: {}\r\nConfigID: {}\r\nArrayName: {name}\r\n\
              ListTTL: {}\r\n\r\n",
             u8::from(self.enabled),
             self.config_id,
@@ -236,25 +236,25 @@ impl TableMember {
 
 fn parse_member(line: usize, text: &str) -> Result<TableMember, TableError> {
     let mut fields = text.split(' ');
-    let mut next = |field: &'static str| -> Result<&str, TableError> {
+    let mut next_field = |field: &'static str| -> Result<&str, TableError> {
         let word = fields.next().unwrap_or_default();
-        let good = !word.is_empty() && !word.contains(char::is_whitespace);
-        if good { Ok(word) } else { Err(TableError::Field { line, field }) }
+        let is_valid = !word.is_empty() && !word.contains(char::is_whitespace);
+        if is_valid { Ok(word) } else { Err(TableError::Field { line, field }) }
     };
     let member = TableMember {
-        name: next("name")?.to_owned(),
-        address: next("address")?.to_owned(),
-        port: parse_number(line, "port", next("port")?)?,
-        table_url: next("table URL")?.to_owned(),
-        agent: next("agent")?.to_owned(),
-        state_time_s: parse_number(line, "state time", next("state time")?)?,
-        up: match next("state")? {
+        name: next_field("name")?.to_owned(),
+        address: next_field("address")?.to_owned(),
+        port: parse_number(line, "port", next_field("port")?)?,
+        table_url: next_field("table URL")?.to_owned(),
+        agent: next_field("agent")?.to_owned(),
+        state_time_s: parse_number(line, "state time", next_field("state time")?)?,
+        up: match next_field("state")? {
             "UP" => true,
             "DOWN" => false,
             _ => return Err(TableError::Field { line, field: "state" }),
         },
-        load_factor: parse_number(line, "load factor", next("load factor")?)?,
-        cache_mb: parse_number(line, "cache size", next("cache size")?)?,
+        load_factor: parse_number(line, "load factor", next_field("load factor")?)?,
+        cache_mb: parse_number(line, "cache size", next_field("cache size")?)?,
     };
     if member.load_factor == 0 {
         return Err(TableError::Field { line, field: "load factor" });
@@ -271,8 +271,8 @@ fn parse_number<T: std::str::FromStr>(
     text: &str,
 ) -> Result<T, TableError> {
     // `parse` would also accept a plus sign.
-    let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-    let parsed = if digits { text.parse().ok() } else { None };
+    let is_digits_only = text.bytes().all(|byte| byte.is_ascii_digit());
+    let parsed = if is_digits_only { text.parse().ok() } else { None };
     parsed.ok_or(TableError::Field { line, field })
 }
 

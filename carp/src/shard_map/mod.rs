@@ -71,7 +71,7 @@ impl MemberId {
     /// `None` if the name is empty, too long or has invalid characters.
     pub fn new(name: impl Into<String>) -> Option<MemberId> {
         let name = name.into();
-        is_name(&name).then_some(MemberId(name))
+        is_valid_name(&name).then_some(MemberId(name))
     }
 
     /// The name as text.
@@ -146,7 +146,7 @@ impl Member {
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
             return Err(MemberError::Weight { id: id.clone(), weight: self.weight });
         }
-        if URLS_MAX < self.urls.len() || !self.urls.iter().all(|url| is_url(url)) {
+        if URLS_MAX < self.urls.len() || !self.urls.iter().all(|url| is_valid_url(url)) {
             return Err(MemberError::Urls { id: id.clone() });
         }
         Ok(())
@@ -228,14 +228,14 @@ pub struct ShardMap {
     pub(crate) slot_epochs: Vec<u32>,
     /// Where each slot is planned to move, as an index into `members`; its owner if it stays.
     pub(crate) slot_targets: Vec<u16>,
-    /// How many slots the last plan was going to move when it was started.
+    /// The number of slots that had to move when the last plan was started.
     pub(crate) slots_planned: u32,
     pub(crate) pace: Pace,
 }
 
 impl ShardMap {
     /// The default of [`ShardMap::ttl_s`], in seconds.
-    pub const TTL_S: u32 = 60;
+    pub const DEFAULT_TTL_S: u32 = 60;
 
     /// A new map with one member, which owns every slot. It has 16,384 slots, seed 0 and epoch 1.
     /// `name` follows the same rules as a [`MemberId`].
@@ -258,7 +258,7 @@ impl ShardMap {
             epoch: Epoch(1),
             slots,
             seed,
-            ttl_s: ShardMap::TTL_S,
+            ttl_s: ShardMap::DEFAULT_TTL_S,
             slot_epochs: vec![1; slots.count()],
             members,
             slot_targets: slot_owners.clone(),
@@ -290,7 +290,7 @@ impl ShardMap {
         self.seed
     }
 
-    /// How long a copy may be used before its holder asks for a newer one, in seconds.
+    /// How many seconds a client uses its copy of the map before it asks for a newer one.
     pub fn ttl_s(&self) -> u32 {
         self.ttl_s
     }
@@ -402,8 +402,9 @@ impl ShardMap {
         owners.collect()
     }
 
-    /// Replaces this map by a newer one. Returns false if both are the same. If `newer` is in fact
-    /// older, has a different name or contradicts this map, returns an error and changes nothing.
+    /// Replaces this map by a newer one. Returns true if the map was replaced, and false if both
+    /// maps are equal. If `newer` is in fact older, has a different name or contradicts this map,
+    /// returns an error and changes nothing.
     pub fn replace(&mut self, newer: ShardMap) -> Result<bool, ShardMapError> {
         let is_comparable =
             newer.name == self.name && newer.slots == self.slots && newer.seed == self.seed;
@@ -417,21 +418,21 @@ impl ShardMap {
             return Err(ShardMapError::OlderEpoch { ours: self.epoch, theirs: newer.epoch });
         }
         if newer.epoch == self.epoch {
-            let equal = newer == *self;
-            return if equal {
+            let is_equal = newer == *self;
+            return if is_equal {
                 Ok(false)
             } else {
                 Err(ShardMapError::ConflictingEpoch(self.epoch))
             };
         }
-        let inconsistent = self.slots.all().find(|slot| {
+        let inconsistent_slot = self.slots.all().find(|slot| {
             let at = usize::from(slot.0);
-            let moved =
+            let has_moved =
                 self.owner(*slot).map(|one| &one.id) != newer.owner(*slot).map(|one| &one.id);
             let (ours, theirs) = (self.slot_epochs[at], newer.slot_epochs[at]);
-            theirs < ours || moved && theirs == ours
+            theirs < ours || has_moved && theirs == ours
         });
-        if let Some(slot) = inconsistent {
+        if let Some(slot) = inconsistent_slot {
             return Err(ShardMapError::InconsistentSlotEpoch(slot));
         }
         *self = newer;
@@ -440,7 +441,7 @@ impl ShardMap {
 
     /// Checks the rules listed in the documentation of `ShardMap`.
     pub(crate) fn check(&self) -> Result<(), ShardMapError> {
-        if !is_name(&self.name) {
+        if !is_valid_name(&self.name) {
             return Err(ShardMapError::Name(excerpt(&self.name)));
         }
         if self.epoch.0 == 0 {
@@ -493,7 +494,7 @@ impl ShardMap {
                 let pairs = self.slot_owners.iter().zip(&self.slot_targets);
                 let slots = pairs.filter(involves_member).count();
                 if 0 < slots {
-                    return Err(PlanError::StillOwns { id, slots });
+                    return Err(PlanError::StillOwnsSlots { id, slots });
                 }
                 members.remove(removed_at);
                 for owner in owners.iter_mut().filter(|owner| removed_at < usize::from(**owner)) {
@@ -549,12 +550,12 @@ fn check_members(members: &[Member]) -> Result<(), ShardMapError> {
 
 /// Whether `name` is a valid name. The allowed characters need no escaping in a text table, an HTTP
 /// header or a path.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-pub(crate) fn is_url(url: &str) -> bool {
+pub(crate) fn is_valid_url(url: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
     (1..=URL_BYTES_MAX).contains(&url.len()) && url.bytes().all(is_allowed)
 }

@@ -1,6 +1,6 @@
 //! The moves that a shard map plans. Each slot has a *target*, the member that should own it. The
 //! slot has to move if its target is not its owner. The map changes the owner only after the target
-//! has reported that it serves the slot.
+//! has reported that it serves the slot. This is called *publishing* the move.
 
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,7 @@ impl ShardMap {
     pub fn start_plan(&mut self, plan: &Plan) -> Result<(), PlanError> {
         if plan.map_name != self.name {
             let (planned, ours) = (plan.map_name.clone(), self.name.clone());
-            return Err(PlanError::OtherMap { planned, ours });
+            return Err(PlanError::WrongMapName { planned, ours });
         }
         if plan.base_epoch != self.epoch {
             return Err(PlanError::Stale { planned: plan.base_epoch, now: self.epoch });
@@ -95,7 +95,8 @@ impl ShardMap {
     }
 
     /// Cancels all planned moves: each slot stays with its current owner. Increments the epoch if
-    /// any were planned. A slot that has just moved, but is not published yet, will move back.
+    /// any were planned. If a slot has just moved and that move is not published yet, the slot will
+    /// move back.
     pub fn cancel_moves(&mut self) {
         if self.slot_owners != self.slot_targets {
             self.set_targets(self.slot_owners.clone());
@@ -103,10 +104,11 @@ impl ShardMap {
         }
     }
 
-    /// Records that a member serves these slots, each with its slot epoch
-    /// ([`Ownership::gained_slots`](crate::Ownership::gained_slots)). Slots for which the map
-    /// already has this slot epoch or a later one are ignored. Returns whether the map has changed;
-    /// if so, its epoch was incremented.
+    /// Records that `owner` serves the `gained` slots. Each comes with its slot epoch, a number
+    /// that rises with each new owner
+    /// ([`Ownership::unpublished_own_slots`](crate::Ownership::unpublished_own_slots)). Slots for
+    /// which the map already has this slot epoch or a later one are ignored. Returns whether the
+    /// map has changed; if so, its epoch was incremented.
     pub fn publish(&mut self, owner: &MemberId, gained: &[(Slot, u32)]) -> bool {
         let Some(owner) = self.index_of(owner) else { return false };
         let mut has_changed = false;
@@ -129,35 +131,37 @@ impl ShardMap {
     /// # Errors
     /// There is no such member, or no other active one.
     pub fn forget(&mut self, id: &MemberId) -> Result<(), PlanError> {
-        let lost = self.index_of(id).ok_or_else(|| PlanError::UnknownMember(id.clone()))?;
+        let lost_index = self.index_of(id).ok_or_else(|| PlanError::UnknownMember(id.clone()))?;
         let mut members = self.members.clone();
-        members[usize::from(lost)].state = MemberState::Draining;
+        members[usize::from(lost_index)].state = MemberState::Draining;
         // A slot that was on its way from the lost member goes to its target, which may have the
         // data already.
         let owners = self.slot_owners.iter().zip(&self.slot_targets);
         let owners: Vec<u16> =
-            owners.map(|(from, to)| if *from == lost { *to } else { *from }).collect();
-        let kept: Vec<Option<u16>> = owners.iter().map(|it| (*it != lost).then_some(*it)).collect();
+            owners.map(|(from, to)| if *from == lost_index { *to } else { *from }).collect();
+        let kept: Vec<Option<u16>> =
+            owners.iter().map(|it| (*it != lost_index).then_some(*it)).collect();
         let targets = assign(self.slots, &kept, &contenders(&members));
         let targets = targets.ok_or(PlanError::NoActiveMember)?;
-        let renumber = |at: u16| if lost < at { at - 1 } else { at };
+        let renumber = |at: u16| if lost_index < at { at - 1 } else { at };
         for (at, (kept, target)) in kept.iter().zip(&targets).enumerate() {
-            if self.slot_owners[at] == lost {
-                // Add 2, not 1: the lost member may already have used the next slot epoch to
-                // release the slot.
+            if self.slot_owners[at] == lost_index {
+                // Add 2, not 1: the lost member might already have released the slot with the next
+                // slot epoch, and the map must override that release.
                 self.slot_epochs[at] = self.slot_epochs[at].saturating_add(2);
             }
             self.slot_owners[at] = renumber(kept.unwrap_or(*target));
         }
-        self.members.remove(usize::from(lost));
+        self.members.remove(usize::from(lost_index));
         self.set_targets(targets.into_iter().map(renumber).collect());
         self.increment_epoch();
         Ok(())
     }
 
     /// Replaces the members, and sets the targets. `wanted` has the target of each slot as an index
-    /// into `members`; without it, as few slots as possible move. Does not change the epoch.
-    pub(crate) fn retarget(
+    /// into `members`; if it is `None`, the targets are chosen so that as few slots as possible
+    /// move. Does not change the epoch.
+    pub(crate) fn set_members_and_targets(
         &mut self,
         members: Vec<Member>,
         wanted: Option<Vec<u16>>,
@@ -170,8 +174,8 @@ impl ShardMap {
             None => Err(ShardMapError::OwnerMissing(self.members[usize::from(*owner)].id.clone())),
         };
         let owners = self.slot_owners.iter().map(renumber).collect::<Result<Vec<u16>, _>>()?;
-        // Targets must stay members too: a target may already serve a slot that is not published
-        // yet.
+        // Targets must stay members too: a target might already serve a slot whose move is not
+        // published yet.
         self.slot_targets.iter().try_for_each(|target| renumber(target).map(drop))?;
         let fewest_moves = || {
             let owners: Vec<Option<u16>> = owners.iter().copied().map(Some).collect();

@@ -54,11 +54,11 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         return Ok(out.flush()?);
     }
     if is_device_or_pipe {
-        let failed = |error| CliError::file(&file, error);
-        let mut out = File::options().write(true).open(&file).map_err(failed)?;
+        let file_error = |error| CliError::file(&file, error);
+        let mut out = File::options().write(true).open(&file).map_err(file_error)?;
         let mut backup = session.client.backup().await?;
         while let Some(bytes) = backup.next().await? {
-            out.write_all(&bytes).map_err(failed)?;
+            out.write_all(&bytes).map_err(file_error)?;
         }
         return Ok(());
     }
@@ -97,11 +97,11 @@ async fn write_and_prune(
 ) -> Result<(), CliError> {
     fs::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
     // The name includes the process id, because another process may use the same directory.
-    let unfinished = dir.join(format!("new-{}", std::process::id()));
-    let backup = write(session, cluster, &unfinished).await?;
+    let temporary_path = dir.join(format!("new-{}", std::process::id()));
+    let backup = write(session, cluster, &temporary_path).await?;
     // The timestamp is zero-padded, so that sorting by name sorts by time.
     let path = dir.join(format!("{:010}-{}.backup", backup.info.created, backup.info.revision));
-    rename_durably(&unfinished, &path).map_err(|error| CliError::file(&path, error))?;
+    rename_durably(&temporary_path, &path).map_err(|error| CliError::file(&path, error))?;
     print(session, &path, &backup)?;
     remove_old(dir, keep)
 }
@@ -114,30 +114,30 @@ async fn write(
 ) -> Result<VerifiedBackup, CliError> {
     let mut name = path.file_name().ok_or_else(|| CliError::usage("specify a file"))?.to_owned();
     name.push(format!(".{}.part", std::process::id()));
-    let unfinished = path.with_file_name(name);
+    let temporary_path = path.with_file_name(name);
     let mut settings = session.client.settings().clone();
     settings.servers.clone_from(&cluster.servers);
     settings.use_shard_map = false;
     let client = Client::new(settings);
-    let failed = |error| CliError::file(&unfinished, error);
-    let mut file = File::create(&unfinished).map_err(failed)?;
+    let file_error = |error| CliError::file(&temporary_path, error);
+    let mut file = File::create(&temporary_path).map_err(file_error)?;
     let received = async {
         let mut backup = client.backup().await?;
-        let mut written = 0;
+        let mut bytes_written = 0;
         while let Some(bytes) = backup.next().await? {
-            file.write_all(&bytes).map_err(failed)?;
-            written += bytes.len() as u64;
-            session.show_progress(&format!("{} MiB", written >> 20));
+            file.write_all(&bytes).map_err(file_error)?;
+            bytes_written += bytes.len() as u64;
+            session.show_progress(&format!("{} MiB", bytes_written >> 20));
         }
         session.show_progress("");
-        file.sync_all().map_err(failed)?;
-        let verified = verify_file(&unfinished)?;
-        rename_durably(&unfinished, path).map_err(failed)?;
+        file.sync_all().map_err(file_error)?;
+        let verified = verify_file(&temporary_path)?;
+        rename_durably(&temporary_path, path).map_err(file_error)?;
         Ok(verified)
     };
     let received: Result<VerifiedBackup, CliError> = received.await;
     if received.is_err() {
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temporary_path);
     }
     received
 }
@@ -160,8 +160,8 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), CliError> {
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut backups: Vec<PathBuf> = paths.filter(|path| is_periodic_backup(path)).collect();
     backups.sort();
-    let old = backups.len().saturating_sub(keep);
-    for path in &backups[..old] {
+    let excess_count = backups.len().saturating_sub(keep);
+    for path in &backups[..excess_count] {
         fs::remove_file(path).map_err(|error| CliError::file(path, error))?;
     }
     Ok(())

@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 
 use crate::args::{BenchArgs, CheckCommand, Format};
 use crate::bench;
-use crate::cluster::{Cluster, ask_in_turn, clusters, get_json, leader_status};
+use crate::cluster::{Cluster, ask_until_success, clusters, get_json, leader_status};
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, Table, counted, field};
 use crate::session::Session;
 
-/// The highest p99 write latency that `kv check perf` accepts. A cluster on SSDs needs a fraction
-/// of that.
+/// The highest p99 write latency that `kv check perf` accepts. A cluster on SSDs stays far below
+/// it.
 const P99_MAX: Duration = Duration::from_millis(50);
 
 /// The keys that `kv check perf` writes begin with this prefix. The command deletes every key with
@@ -37,7 +37,7 @@ pub async fn run(session: &Session, command: CheckCommand) -> Result<(), CliErro
 /// missing.
 async fn consistency(session: &Session) -> Result<(), CliError> {
     let mut table = Table::new(&["cluster", "member", ">index", ">revision", "digest"]);
-    let (mut found, mut problems, mut differs) = (Vec::new(), Vec::new(), false);
+    let (mut reports, mut problems, mut found_difference) = (Vec::new(), Vec::new(), false);
     for cluster in clusters(session).await {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         let members = members(session, &cluster).await.map_err(CliError::no_server)?;
@@ -47,31 +47,32 @@ async fn consistency(session: &Session) -> Result<(), CliError> {
         let answers = join_all(members.iter().map(|(_, server)| ask(server))).await;
         let mut digests = Vec::new();
         for ((member, _), answer) in members.iter().zip(answers) {
-            let (shown, digest) = match answer {
+            let (report, digest) = match answer {
                 Ok(digest) => (digest.clone(), field(&digest["digest"])),
                 Err(why) => {
                     problems.push(format!("cannot get the digest of {member}: {why}"));
                     (Value::Null, why)
                 }
             };
-            let numbers = ["index", "revision"].map(|name| field(&shown[name]));
+            let numbers = ["index", "revision"].map(|name| field(&report[name]));
             table.row(
                 [name.clone(), member.clone()].into_iter().chain(numbers).chain([digest.clone()]),
             );
-            found.push(json!({ "cluster": cluster.name, "member": member, "result": shown }));
-            if !shown.is_null() {
+            reports.push(json!({ "cluster": cluster.name, "member": member, "result": report }));
+            if !report.is_null() {
                 digests.push(digest);
             }
         }
         if digests.windows(2).any(|pair| pair[0] != pair[1]) {
-            differs = true;
+            found_difference = true;
             let cluster =
                 cluster.name.map_or_else(String::new, |name| format!(" of cluster {name}"));
             problems.push(format!("the members{cluster} hold different data: please report it"));
         }
     }
-    let equal = if problems.is_empty() || differs { Some(!differs) } else { None };
-    output::print_data(session.format, &table, &json!({ "equal": equal, "members": found }))?;
+    let equal =
+        if problems.is_empty() || found_difference { Some(!found_difference) } else { None };
+    output::print_data(session.format, &table, &json!({ "equal": equal, "members": reports }))?;
     match problems.is_empty() {
         true => Ok(()),
         false => Err(CliError::new(UNHEALTHY, problems.join("; "))),
@@ -97,7 +98,7 @@ async fn begin_digest(session: &Session, members: &[(String, ServerUrl)]) -> Res
         let answer: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
         answer["index"].as_u64().ok_or_else(|| problem(&reply).to_string())
     };
-    ask_in_turn(&servers, ask).await
+    ask_until_success(&servers, ask).await
 }
 
 /// Writes for five seconds and checks the latency.
@@ -112,10 +113,10 @@ async fn perf(session: &Session) -> Result<(), CliError> {
         no_fill: true,
         json: false,
     };
-    let measured = bench::measure_writes(session, &args, PERF_PREFIX).await;
-    let deleted = session.client.delete_prefix(PERF_PREFIX.as_bytes()).await;
-    let (per_second, p99) = measured?;
-    deleted?;
+    let measurement = bench::measure_writes(session, &args, PERF_PREFIX).await;
+    let cleanup = session.client.delete_prefix(PERF_PREFIX.as_bytes()).await;
+    let (per_second, p99) = measurement?;
+    cleanup?;
     let is_fast = p99 <= P99_MAX;
     match session.format {
         Format::Json => output::print_json(&json!({
@@ -137,9 +138,11 @@ async fn perf(session: &Session) -> Result<(), CliError> {
 /// `kv doctor`: reports current and imminent problems, and suggests remedies.
 pub async fn doctor(session: &Session) -> Result<(), CliError> {
     let mut findings = Vec::new();
-    let given = &session.client.settings().servers;
+    let configured_servers = &session.client.settings().servers;
     let ask = async |server: &ServerUrl| get_json(&session.client, server, "/version").await;
-    findings.extend(join_all(given.iter().map(ask)).await.into_iter().filter_map(Result::err));
+    findings.extend(
+        join_all(configured_servers.iter().map(ask)).await.into_iter().filter_map(Result::err),
+    );
     for cluster in clusters(session).await {
         let name = cluster.name.clone().unwrap_or_else(|| "the cluster".to_owned());
         let status = match leader_status(session, &cluster.servers).await {

@@ -6,7 +6,7 @@ use kv_client::pool::{Call, Reply};
 use kv_client::{Client, Error, ServerUrl, problem};
 use serde_json::{Value, json};
 
-use crate::exit::{CliError, UNHEALTHY, check_answers};
+use crate::exit::{CliError, UNHEALTHY, require_all_answers};
 use crate::output::{self, Table, field};
 use crate::session::Session;
 use crate::shard_map;
@@ -38,43 +38,45 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     let nodes: Vec<CheckedNode> = nodes.into_iter().flatten().collect();
 
     let mut table = Table::new(&["cluster", "server", "id", "role", "leader", ">term", "status"]);
-    let mut found = Vec::new();
-    let (mut answered, mut healthy) = (0, 0);
+    let mut nodes_json = Vec::new();
+    let (mut answered_count, mut healthy_count) = (0, 0);
     for node in &nodes {
         let (health, server) = (node.health(), node.server.to_string());
-        answered += usize::from(health.is_some());
-        let ok = health.as_ref().is_some_and(|health| health["status"] == "ok");
-        healthy += usize::from(ok);
+        answered_count += usize::from(health.is_some());
+        let is_healthy = health.as_ref().is_some_and(|health| health["status"] == "ok");
+        healthy_count += usize::from(is_healthy);
         let status = match (&health, &node.reply) {
             (Some(health), _) => field(&health["status"]),
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
             (None, Err(error)) => message_without_url(error),
         };
-        let known = health.clone().unwrap_or_default();
+        let health_fields = health.clone().unwrap_or_default();
         table.row([
             node.cluster.clone().unwrap_or_else(|| "-".to_owned()),
             server.clone(),
-            field(&known["id"]),
-            field(&known["role"]),
-            field(&known["leader"]),
-            field(&known["term"]),
+            field(&health_fields["id"]),
+            field(&health_fields["role"]),
+            field(&health_fields["leader"]),
+            field(&health_fields["term"]),
             status.clone(),
         ]);
-        found.push(json!({
-            "cluster": node.cluster, "server": server, "ok": ok, "status": status, "health": health,
+        nodes_json.push(json!({
+            "cluster": node.cluster, "server": server, "ok": is_healthy,
+            "status": status, "health": health,
         }));
     }
     output::print_data(
         session.format,
         &table,
-        &json!({ "ok": healthy == nodes.len(), "nodes": found }),
+        &json!({ "ok": healthy_count == nodes.len(), "nodes": nodes_json }),
     )?;
-    match (answered, healthy) {
+    match (answered_count, healthy_count) {
         (0, _) => Err(CliError::no_server("no node answers")),
-        (_, healthy) if healthy == nodes.len() => Ok(()),
-        _ => {
-            Err(CliError::new(UNHEALTHY, format!("{healthy} of {} nodes are healthy", nodes.len())))
-        }
+        (_, healthy_count) if healthy_count == nodes.len() => Ok(()),
+        _ => Err(CliError::new(
+            UNHEALTHY,
+            format!("{healthy_count} of {} nodes are healthy", nodes.len()),
+        )),
     }
 }
 
@@ -90,8 +92,9 @@ async fn check_nodes(session: &Session, cluster: &Cluster) -> Vec<CheckedNode> {
     );
     let status = status.unwrap_or_default();
     let healths: Vec<Value> = nodes.iter().filter_map(CheckedNode::health).collect();
-    let is_new = |member: &&Value| healths.iter().all(|it| it["node_id"] != member["node_id"]);
-    let others = status["members"].as_array().into_iter().flatten().filter(is_new);
+    let is_unchecked =
+        |member: &&Value| healths.iter().all(|it| it["node_id"] != member["node_id"]);
+    let others = status["members"].as_array().into_iter().flatten().filter(is_unchecked);
     let others = others.filter_map(|member| member["url"].as_str()?.parse().ok());
     let others = others.filter(|url| !cluster.servers.contains(url));
     nodes.extend(join_all(others.map(&check)).await);
@@ -106,7 +109,7 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
     let headings =
         ["cluster", "member", "role", "url", "reachable", ">match", ">lag", ">rtt ms", "problem"];
     let mut table = Table::new(&headings);
-    let mut found = Vec::new();
+    let mut clusters_json = Vec::new();
     for (cluster, answer) in clusters.iter().zip(&answers) {
         let name = cluster.name.clone().unwrap_or_else(|| "-".to_owned());
         match answer {
@@ -122,10 +125,10 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
             Err(why) => session.note(format!("{name}: {why}")),
         }
         let (status, error) = (answer.as_ref().ok(), answer.as_ref().err());
-        found.push(json!({ "name": cluster.name, "status": status, "error": error }));
+        clusters_json.push(json!({ "name": cluster.name, "status": status, "error": error }));
     }
-    output::print_data(session.format, &table, &json!({ "clusters": found }))?;
-    check_answers(&answers)?;
+    output::print_data(session.format, &table, &json!({ "clusters": clusters_json }))?;
+    require_all_answers(&answers)?;
     let faults: Vec<String> =
         answers.iter().flatten().filter_map(|it| check_status(it).err()).collect();
     match faults.is_empty() {
@@ -140,11 +143,13 @@ pub fn check_status(status: &Value) -> Result<(), String> {
         return Err("there is no leader".to_owned());
     }
     let members = status["members"].as_array().into_iter().flatten();
-    let silent = members.filter(|it| it["reachable"] == false || !it["problem"].is_null());
-    let silent: Vec<String> = silent.map(|member| field(&member["id"])).collect();
-    match silent.is_empty() {
+    let unreachable_members =
+        members.filter(|it| it["reachable"] == false || !it["problem"].is_null());
+    let unreachable_members: Vec<String> =
+        unreachable_members.map(|member| field(&member["id"])).collect();
+    match unreachable_members.is_empty() {
         true => Ok(()),
-        false => Err(format!("the leader does not reach {}", silent.join(", "))),
+        false => Err(format!("the leader does not reach {}", unreachable_members.join(", "))),
     }
 }
 
@@ -155,9 +160,9 @@ fn summary(status: &Value) -> String {
     if status["leader"].is_null() {
         let members = status["members"].as_array().into_iter().flatten();
         let voters: Vec<&Value> = members.filter(|member| member["voter"] == true).collect();
-        let reached = voters.iter().filter(|member| member["reachable"] == true).count();
+        let reachable_count = voters.iter().filter(|member| member["reachable"] == true).count();
         return format!(
-            "no leader: {} reaches {reached} of {} voters, and {} are needed",
+            "no leader: {} reaches {reachable_count} of {} voters, and {} are needed",
             show("id"),
             voters.len(),
             show("quorum")
@@ -176,7 +181,8 @@ fn summary(status: &Value) -> String {
 /// cluster.
 pub async fn clusters(session: &Session) -> Vec<Cluster> {
     let given = || Cluster { name: None, servers: session.client.settings().servers.clone() };
-    // An error is ignored, because the caller asks the same servers and reports what fails.
+    // If the map cannot be fetched, use the given servers. The caller asks them next, and reports
+    // the failure.
     match session.client.shard_map().await {
         Ok(Some(map)) => map
             .members()
@@ -195,17 +201,17 @@ pub async fn clusters(session: &Session) -> Vec<Cluster> {
 pub async fn leader_status(session: &Session, servers: &[ServerUrl]) -> Result<Value, String> {
     let status =
         async |server: &ServerUrl| get_json(&session.client, server, "/cluster/status").await;
-    let found = ask_in_turn(servers, &status).await?;
-    let leader = found["leader_url"].as_str().and_then(|url| url.parse().ok());
-    match leader.filter(|_| found["leader"] != found["id"]) {
-        Some(leader) => Ok(status(&leader).await.unwrap_or(found)),
-        None => Ok(found),
+    let first_status = ask_until_success(servers, &status).await?;
+    let leader = first_status["leader_url"].as_str().and_then(|url| url.parse().ok());
+    match leader.filter(|_| first_status["leader"] != first_status["id"]) {
+        Some(leader) => Ok(status(&leader).await.unwrap_or(first_status)),
+        None => Ok(first_status),
     }
 }
 
 /// Asks the servers of a cluster one after the other, until `ask` succeeds. Returns the last error
 /// if `ask` fails for all of them.
-pub async fn ask_in_turn<T>(
+pub async fn ask_until_success<T>(
     servers: &[ServerUrl],
     ask: impl AsyncFn(&ServerUrl) -> Result<T, String>,
 ) -> Result<T, String> {

@@ -10,7 +10,7 @@ use kv_service::request::{Expiry, Record};
 use serde_json::{Map, Value, json};
 
 use crate::args::{DeleteArgs, Format, GetArgs, ListArgs, PutArgs};
-use crate::exit::{CliError, NO_KEY};
+use crate::exit::{CliError, KEY_NOT_FOUND};
 use crate::output::{self, Table, counted, escaped};
 use crate::session::Session;
 
@@ -42,8 +42,8 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
             }))?;
         }
         Format::Plain | Format::Table => {
-            let done = if put.created { "created" } else { "replaced" };
-            session.note(format!("{done}, revision {}", put.revision));
+            let outcome = if put.created { "created" } else { "replaced" };
+            session.note(format!("{outcome}, revision {}", put.revision));
         }
     }
     Ok(())
@@ -52,7 +52,10 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
 pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
     let key = args.key.as_bytes();
     let Some(record) = session.client.get(key, session.read_level).await? else {
-        return Err(CliError::new(NO_KEY, format!("the key `{}` does not exist", escaped(key))));
+        return Err(CliError::new(
+            KEY_NOT_FOUND,
+            format!("the key `{}` does not exist", escaped(key)),
+        ));
     };
     let mut out = output::stdout();
     if args.rev {
@@ -91,12 +94,12 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
             "deleted": deleted.deleted, "revision": deleted.revision,
         }))?,
         Format::Plain | Format::Table => {
-            let done = match deleted.deleted {
+            let outcome = match deleted.deleted {
                 keys if args.prefix => format!("deleted {}", counted(keys, "key")),
                 0 => "the key did not exist".to_owned(),
                 _ => "deleted".to_owned(),
             };
-            session.note(format!("{done}, revision {}", deleted.revision));
+            session.note(format!("{outcome}, revision {}", deleted.revision));
         }
     }
     Ok(())
@@ -114,7 +117,7 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         level: session.read_level,
         same_revision: false,
     });
-    let mut left = if args.all { u64::MAX } else { args.limit };
+    let mut keys_left = if args.all { u64::MAX } else { args.limit };
     // `>` aligns a column to the right.
     let headings: &[&str] = match args.keys {
         true => &["key", ">revision", ">version"],
@@ -122,16 +125,16 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     };
     let mut table = Table::new(headings);
     let mut out = output::stdout();
-    let (mut count, mut more) = (0u64, true);
+    let (mut count, mut has_more) = (0u64, true);
     if session.format == Format::Json && !session.json_lines {
         write!(out, "{{\"items\":[")?;
     }
-    while more && 0 < left {
+    while has_more && 0 < keys_left {
         if out.get_ref().is_closed {
             return Ok(());
         }
-        let page = listing.next(left.min(PAGE_KEYS_MAX) as u32).await?;
-        more = page.more;
+        let page = listing.next(keys_left.min(PAGE_KEYS_MAX) as u32).await?;
+        has_more = page.more;
         for item in page.items {
             match session.format {
                 Format::Json if session.json_lines => {
@@ -150,17 +153,17 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
                 Format::Table => table.row(columns(&item, args.keys)),
             }
             count += 1;
-            left -= 1;
+            keys_left -= 1;
         }
     }
     match session.format {
         Format::Json if session.json_lines => {}
-        Format::Json => writeln!(out, "\n],\"count\":{count},\"more\":{more}}}")?,
+        Format::Json => writeln!(out, "\n],\"count\":{count},\"more\":{has_more}}}")?,
         Format::Plain => {}
         Format::Table => table.write_columns(&mut out)?,
     }
     out.flush()?;
-    if more {
+    if has_more {
         session
             .note(format!("only the first {count} keys are listed; use --limit or --all for more"));
     }

@@ -8,16 +8,16 @@ use kv_client::Error;
 
 /// Any error that has no more specific exit code.
 pub const FAILURE: u8 = 1;
-/// The command line is invalid. The same code as clap uses.
+/// The command line is invalid. clap uses the same code.
 pub const USAGE: u8 = 2;
 /// No server answered, or none knows a leader. Nothing was changed.
 pub const NO_SERVER: u8 = 3;
 /// The key does not exist.
-pub const NO_KEY: u8 = 4;
+pub const KEY_NOT_FOUND: u8 = 4;
 /// The condition of a write did not hold. Nothing was changed.
-pub const CONDITION: u8 = 5;
-/// There was no valid answer in time. A write may have been applied.
-pub const UNKNOWN: u8 = 6;
+pub const CONDITION_FAILED: u8 = 5;
+/// There was no valid answer in time. A write might have been applied.
+pub const OUTCOME_UNKNOWN: u8 = 6;
 /// The server rejected the token, or a proxy denied access.
 pub const DENIED: u8 = 7;
 /// Servers answered, but a node or cluster is unhealthy, or an operation has not finished.
@@ -50,7 +50,7 @@ impl CliError {
     }
 
     /// Wraps an error from a library, with the exit code `FAILURE`.
-    pub fn other_error(error: impl Display) -> CliError {
+    pub fn from_library(error: impl Display) -> CliError {
         CliError::other(error.to_string())
     }
 
@@ -72,7 +72,7 @@ impl CliError {
 
 /// The result of a command that asked every cluster: exit code 0 if all have answered, 8 if some
 /// have not, 3 if none has.
-pub fn check_answers<T, E>(answers: &[Result<T, E>]) -> Result<(), CliError> {
+pub fn require_all_answers<T, E>(answers: &[Result<T, E>]) -> Result<(), CliError> {
     let (all, missing) = (answers.len(), answers.iter().filter(|answer| answer.is_err()).count());
     match missing {
         0 => Ok(()),
@@ -86,8 +86,10 @@ impl From<Error> for CliError {
     fn from(error: Error) -> CliError {
         let code = match &error {
             Error::Unavailable(_) => return CliError::no_server(error),
-            Error::ConditionFailed { .. } => CONDITION,
-            Error::OutcomeUnknown(_) | Error::Timeout(_) | Error::InvalidAnswer(_) => UNKNOWN,
+            Error::ConditionFailed { .. } => CONDITION_FAILED,
+            Error::OutcomeUnknown(_) | Error::Timeout(_) | Error::InvalidAnswer(_) => {
+                OUTCOME_UNKNOWN
+            }
             Error::Denied(_) => DENIED,
             Error::NotApplied(_)
             | Error::TooLarge(_)

@@ -8,7 +8,7 @@ use clap::error::{ContextKind, Error};
 use crate::exit::USAGE;
 
 /// Commands and flags of other tools, each with its `kv` equivalent.
-const RENAMED: [(&[&str], &str); 8] = [
+const EQUIVALENTS: [(&[&str], &str); 8] = [
     (&["set"], "kv put KEY VALUE"),
     (&["del", "rm"], "kv delete KEY"),
     (&["keys", "ls"], "kv list --keys"),
@@ -24,7 +24,7 @@ pub fn report_and_exit(error: &Error) -> ! {
     let command = error.get(ContextKind::InvalidSubcommand);
     let flag = error.get(ContextKind::InvalidArg).filter(|it| it.to_string().starts_with('-'));
     let word = command.or(flag).map(ToString::to_string).unwrap_or_default();
-    let row = RENAMED.iter().find(|(words, _)| words.contains(&word.as_str()));
+    let row = EQUIVALENTS.iter().find(|(words, _)| words.contains(&word.as_str()));
     let Some((_, name)) = row else { error.exit() };
     let _ = writeln!(io::stderr(), "error: {word}: use {name}");
     std::process::exit(i32::from(USAGE))

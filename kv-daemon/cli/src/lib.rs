@@ -88,15 +88,15 @@ pub fn main(server: Server) -> ExitCode {
     let without_program = arguments.split_off(arguments.len().min(1));
     arguments.extend(aliases::translate(without_program));
     if let Some(code) = serve::run_if_requested(&arguments, server.serve) {
-        // `exit` does not wait for other threads, which may be blocked by a disk that hangs.
+        // `exit` does not wait for other threads, which might be blocked on a disk that hangs.
         std::process::exit(i32::from(code));
     }
     let args = parse_args(&arguments).unwrap_or_else(|error| hints::report_and_exit(&error));
     match run(&arguments, args, server) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failed) => {
-            failed.print();
-            ExitCode::from(failed.code)
+        Err(cli_error) => {
+            cli_error.print();
+            ExitCode::from(cli_error.code)
         }
     }
 }

@@ -24,7 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::args::LockArgs;
-use crate::exit::{CONDITION, CliError, INTERRUPTED, UNKNOWN};
+use crate::exit::{CONDITION_FAILED, CliError, INTERRUPTED, OUTCOME_UNKNOWN};
 use crate::session::Session;
 
 /// This process's entry in the queue for a lock.
@@ -58,23 +58,24 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         // not answer.
         let mut settings = client.settings().clone();
         settings.timeout = (args.ttl / 8).min(settings.timeout);
-        let renewing = Client::new(settings);
+        let renewal_client = Client::new(settings);
         let has_key = Cell::new(false);
-        let lost = renew_until_lost(&renewing, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
-        tokio::pin!(lost);
-        match wait_for_lock(session, &args, &prefix, lease, &has_key, lost.as_mut()).await {
-            Ok(entry) => run(&args, &entry, lost).await,
+        let lock_lost =
+            renew_until_lost(&renewal_client, prefix.as_bytes(), lease, args.ttl, begin, &has_key);
+        tokio::pin!(lock_lost);
+        match wait_for_lock(session, &args, &prefix, lease, &has_key, lock_lost.as_mut()).await {
+            Ok(entry) => run(&args, &entry, lock_lost).await,
             Err(error) => Err(error),
         }
     };
-    let mut released = client.revoke_lease(prefix.as_bytes(), lease).await.map(drop);
+    let mut release_result = client.revoke_lease(prefix.as_bytes(), lease).await.map(drop);
     // An access token that is limited to some prefixes cannot revoke leases, but it can delete the
     // lock's key.
-    if matches!(released, Err(Error::Denied(_))) {
+    if matches!(release_result, Err(Error::Denied(_))) {
         let key = key_of(&prefix, lease);
-        released = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
+        release_result = client.delete(key.as_bytes(), Precondition::Always).await.map(drop);
     }
-    if let Err(error) = released {
+    if let Err(error) = release_result {
         session.note(format!("cannot release the lock; it expires within {:?}: {error}", args.ttl));
     }
     result
@@ -97,9 +98,11 @@ async fn renew_until_lost(
 ) {
     loop {
         sleep_until(renewed_at + ttl / 3).await;
-        let last_chance = renewed_at + ttl * 2 / 3;
+        let renewal_deadline = renewed_at + ttl * 2 / 3;
         let (begin, had_key) = (Instant::now(), has_key.get());
-        match timeout_at(last_chance, client.renew_lease(key, lease)).await {
+        // The lock is lost if the lease no longer has its key, or if the renewal is refused or too
+        // late. After any other error, try again.
+        match timeout_at(renewal_deadline, client.renew_lease(key, lease)).await {
             Ok(Ok(info)) if had_key && info.key_count == 0 => return,
             Ok(Ok(_)) => renewed_at = begin,
             Ok(Err(Error::InvalidRequest(_))) | Err(_) => return,
@@ -108,15 +111,15 @@ async fn renew_until_lost(
     }
 }
 
-/// Joins the queue, and waits until this process is first. `lost` completes when the lease is lost
-/// or about to expire.
+/// Joins the queue, and waits until this process is first. `lock_lost` completes when the lease is
+/// lost or about to expire.
 async fn wait_for_lock(
     session: &Session,
     args: &LockArgs,
     prefix: &str,
     lease: u64,
     has_key: &Cell<bool>,
-    lost: impl Future<Output = ()>,
+    lock_lost: impl Future<Output = ()>,
 ) -> Result<QueueEntry, CliError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -135,13 +138,13 @@ async fn wait_for_lock(
             Ok(waited) => waited.map(|()| entry),
             Err(_) => {
                 let what = format!("somebody else holds the lock `{}`", args.name);
-                Err(CliError::new(CONDITION, what))
+                Err(CliError::new(CONDITION_FAILED, what))
             }
         }
     };
     tokio::select! {
         entry = wait => entry,
-        () = lost => Err(lost_error(args)),
+        () = lock_lost => Err(lost_error(args)),
         _ = interrupt.recv() => Err(CliError::new(INTERRUPTED, "")),
         _ = terminate.recv() => Err(CliError::new(INTERRUPTED, "")),
     }
@@ -150,24 +153,25 @@ async fn wait_for_lock(
 impl QueueEntry {
     /// Waits until no older key is left.
     async fn wait(&self) -> Result<(), CliError> {
-        while let Some(before) = self.key_ahead().await? {
-            // Start the watch at the current revision of the cluster that owns the key. If the key
-            // has moved, its earlier history stays with the previous owner.
-            let then = vec![Operation::Get(before.clone())];
+        while let Some(previous_key) = self.key_ahead().await? {
+            // Start the watch at the current revision of the cluster that owns the key. An earlier
+            // revision might not exist there: a key that moves between clusters leaves its history
+            // behind.
+            let then = vec![Operation::Get(previous_key.clone())];
             let read = command::Command { then, ..Default::default() };
-            let now = self.client.transaction(&read).await?;
-            if !matches!(now.operations[..], [OperationResult::Got(Some(_))]) {
+            let read_result = self.client.transaction(&read).await?;
+            if !matches!(read_result.operations[..], [OperationResult::Got(Some(_))]) {
                 continue;
             }
-            let from = Some(EventId { revision: now.revision + 1, number: 0 });
-            let range = KeyRange::of_key(&before);
+            let from = Some(EventId { revision: read_result.revision + 1, number: 0 });
+            let range = KeyRange::of_key(&previous_key);
             let options = WatchOptions { range, from, with_previous: false };
             let mut watcher = self.client.watch(options).await;
             loop {
                 match watcher.next().await {
                     Some(Ok(event)) if event.record.is_some() => {}
                     Some(Err(Error::Unavailable(_))) => {}
-                    // The key was deleted, or its deletion may have been compacted away.
+                    // The key was deleted, or its deletion might have been compacted away.
                     Some(Ok(_) | Err(Error::Compacted)) | None => break,
                     Some(Err(error)) => return Err(error.into()),
                 }
@@ -181,25 +185,27 @@ impl QueueEntry {
         let prefix = Bytes::from(self.prefix.clone());
         let mut listing =
             self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });
-        let (mut before, mut is_listed) = (None, false);
+        let (mut previous, mut is_own_key_listed) = (None, false);
         loop {
             let page = listing.next(1000).await?;
             for item in page.items {
-                let created = item.record.create_revision;
-                is_listed |= item.key == self.key;
-                if created < self.revision
-                    && before.as_ref().is_none_or(|(last, _)| *last < created)
+                let created_at_revision = item.record.create_revision;
+                is_own_key_listed |= item.key == self.key;
+                if created_at_revision < self.revision
+                    && previous.as_ref().is_none_or(|(last, _)| *last < created_at_revision)
                 {
-                    before = Some((created, item.key));
+                    previous = Some((created_at_revision, item.key));
                 }
             }
             if !page.more {
                 break;
             }
         }
-        match is_listed {
-            true => Ok(before.map(|(_, key)| key)),
-            false => Err(CliError::new(UNKNOWN, "the lease ended while waiting for the lock")),
+        match is_own_key_listed {
+            true => Ok(previous.map(|(_, key)| key)),
+            false => {
+                Err(CliError::new(OUTCOME_UNKNOWN, "the lease ended while waiting for the lock"))
+            }
         }
     }
 }
@@ -209,7 +215,7 @@ impl QueueEntry {
 async fn run(
     args: &LockArgs,
     entry: &QueueEntry,
-    mut lost: impl Future<Output = ()> + Unpin,
+    mut lock_lost: impl Future<Output = ()> + Unpin,
 ) -> Result<(), CliError> {
     // Catch and ignore Ctrl-C: the terminal sends it to the command too, and we must hold the lock
     // until the command has exited.
@@ -227,7 +233,7 @@ async fn run(
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
-            () = &mut lost => {
+            () = &mut lock_lost => {
                 send_terminate(&child);
                 // After this grace period, dropping `child` kills the command, still before the
                 // lease can expire.
@@ -258,5 +264,5 @@ fn lost_error(args: &LockArgs) -> CliError {
         "lost the lock `{}`: its lease could not be renewed in time, or somebody has deleted its key",
         args.name
     );
-    CliError::new(UNKNOWN, what)
+    CliError::new(OUTCOME_UNKNOWN, what)
 }

@@ -5,8 +5,8 @@ use kv_client::{Error, ServerUrl};
 use serde_json::{Value, json};
 
 use crate::args::{LeaderCommand, MemberCommand};
-use crate::cluster::{ask_in_turn, check_status, get_json, leader_status};
-use crate::exit::{CliError, UNHEALTHY, UNKNOWN};
+use crate::cluster::{ask_until_success, check_status, get_json, leader_status};
+use crate::exit::{CliError, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::output::{self, Table, field};
 use crate::session::Session;
 
@@ -46,7 +46,7 @@ pub async fn leader(session: &Session, command: Option<LeaderCommand>) -> Result
     let leader = leader.map_err(|error| match error {
         Error::OutcomeUnknown(why) => {
             let why = format!("{why}; run kv cluster-status to see the current leader");
-            CliError::new(UNKNOWN, why)
+            CliError::new(OUTCOME_UNKNOWN, why)
         }
         other => other.into(),
     })?;
@@ -61,7 +61,7 @@ pub async fn snapshot(session: &Session) -> Result<(), CliError> {
         Error::OutcomeUnknown(why) => {
             let advice =
                 "the node may still be writing the snapshot; raise --timeout to wait longer";
-            CliError::new(UNKNOWN, format!("{why}; {advice}"))
+            CliError::new(OUTCOME_UNKNOWN, format!("{why}; {advice}"))
         }
         other => other.into(),
     })?;
@@ -73,7 +73,8 @@ pub async fn snapshot(session: &Session) -> Result<(), CliError> {
 async fn show_leader(session: &Session) -> Result<(), CliError> {
     let client = &session.client;
     let ask = async |server: &ServerUrl| get_json(client, server, "/cluster/leader").await;
-    let leader = ask_in_turn(&client.settings().servers, ask).await.map_err(CliError::no_server)?;
+    let leader =
+        ask_until_success(&client.settings().servers, ask).await.map_err(CliError::no_server)?;
     let mut table = Table::new(&["leader", "url", ">term"]);
     table.row(["id", "url", "term"].map(|name| field(&leader[name])));
     Ok(output::print_data(session.format, &table, &leader)?)
@@ -99,7 +100,7 @@ async fn list(session: &Session) -> Result<(), CliError> {
 fn membership_error(error: Error) -> CliError {
     match error {
         Error::OutcomeUnknown(why) => CliError::new(
-            UNKNOWN,
+            OUTCOME_UNKNOWN,
             format!(
                 "the change may have been made ({why}); see kv member list, and repeat the command if \
                  it was not"
@@ -109,7 +110,8 @@ fn membership_error(error: Error) -> CliError {
     }
 }
 
-/// Prints the member's new role. Fails if the member should be a voter but is not one yet.
+/// Prints the member's new role. `learner` says whether the user asked for a read replica. Fails if
+/// the member should be a voter but is not one yet.
 fn report_role(
     session: &Session,
     name: &str,

@@ -24,7 +24,7 @@ impl Table {
     /// Adds a row, with one field for each heading.
     pub fn row(&mut self, fields: impl IntoIterator<Item = String>) {
         let fields: Vec<String> = fields.into_iter().collect();
-        assert_eq!(fields.len(), self.headings.len(), "one field for each heading");
+        assert_eq!(fields.len(), self.headings.len(), "a row needs one field for each heading");
         self.rows.push(fields);
     }
 
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn nouns_have_the_right_number() {
+    fn a_noun_is_singular_only_for_a_count_of_one() {
         assert_eq!(
             [0u64, 1, 2].map(|number| counted(number, "key")),
             ["0 keys", "1 key", "2 keys"]
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_item_stays_on_one_line() {
+    fn control_characters_and_invalid_utf8_are_escaped() {
         assert_eq!(escaped(b"a\tb\nc\\d\xff\0"), "a\\tb\\nc\\\\d\\xff\\u{0}");
         assert_eq!(escaped("grün".as_bytes()), "grün");
     }

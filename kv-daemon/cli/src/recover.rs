@@ -28,7 +28,7 @@ pub trait StoppedCluster {
     /// The directory with the newest log.
     fn best(&self) -> &Directory;
 
-    /// Probes the addresses of all members except the `ignored` ones, and fails if any member may
+    /// Probes the addresses of all members except the `ignored` ones, and fails if any member might
     /// still be running.
     fn check_all_members_stopped<'a>(
         &'a self,
@@ -75,9 +75,9 @@ pub struct StartCommands {
 pub async fn run(
     session: &Session,
     args: RecoverArgs,
-    read: ReadStoppedCluster,
+    read_stopped_cluster: ReadStoppedCluster,
 ) -> Result<(), CliError> {
-    let cluster = read(&args.dirs, args.key.path()).map_err(CliError::other)?;
+    let cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
     print_directories(session, &*cluster)?;
     let best = cluster.best();
     session.note(explain_choice(cluster.directories(), best));

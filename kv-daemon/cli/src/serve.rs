@@ -14,7 +14,7 @@ pub type ParentEnded = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// `kv dev up` sets this variable for its child processes. They then stop when their stdin is
 /// closed, which happens when the parent exits, even if it is killed.
-pub const STOP_AT_EOF: &str = "KV_SERVE_UNTIL_EOF";
+pub const STOP_AT_EOF_VARIABLE: &str = "KV_SERVE_UNTIL_EOF";
 
 /// Runs the server if the first argument is `serve`, and returns its exit code.
 pub fn run_if_requested(arguments: &[OsString], serve: Serve) -> Option<u8> {
@@ -28,16 +28,16 @@ pub fn run_if_requested(arguments: &[OsString], serve: Serve) -> Option<u8> {
     Some(serve(arguments, Box::pin(parent_ended())))
 }
 
-/// Completes at the end of stdin if [`STOP_AT_EOF`] is set, otherwise never.
+/// Completes at the end of stdin if [`STOP_AT_EOF_VARIABLE`] is set, otherwise never.
 async fn parent_ended() {
-    if std::env::var_os(STOP_AT_EOF).is_none() {
+    if std::env::var_os(STOP_AT_EOF_VARIABLE).is_none() {
         return std::future::pending().await;
     }
-    let (ended, wait) = oneshot::channel::<()>();
+    let (eof_sender, eof_receiver) = oneshot::channel::<()>();
     std::thread::spawn(move || {
         let mut byte = [0];
         while std::io::stdin().read(&mut byte).is_ok_and(|read| 0 < read) {}
-        drop(ended);
+        drop(eof_sender);
     });
-    let _ = wait.await;
+    let _ = eof_receiver.await;
 }

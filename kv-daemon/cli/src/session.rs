@@ -47,7 +47,7 @@ impl Session {
         }
         let mut settings = Settings::new(servers);
         settings.timeout = global.timeout;
-        settings.repeat_writes = true;
+        settings.idempotent_writes = true;
         settings.token.clone_from(&global.token);
         settings.tls = tls;
         settings.protocol = match global.protocol {
@@ -122,8 +122,7 @@ fn print_exchange(exchange: &Exchange<'_>) {
     if call.method != "GET" {
         line += &format!(" -X {}", call.method);
     }
-    // Omit `Idempotency-Key`: with it, the server would skip the curl command's write as a
-    // duplicate.
+    // Omit `Idempotency-Key`, or the server would skip the curl command's write as a duplicate.
     for (name, value) in call.headers.iter().filter(|(name, _)| *name != IDEMPOTENCY_KEY) {
         line += &format!(" -H '{name}: {}'", String::from_utf8_lossy(value.as_bytes()));
     }

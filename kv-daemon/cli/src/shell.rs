@@ -25,8 +25,8 @@ impl Completer for Commands {
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
         let typed = &line[..at];
-        let fits = self.0.iter().filter(|name| name.starts_with(typed));
-        Ok((0, fits.map(|name| format!("{name} ")).collect()))
+        let matching = self.0.iter().filter(|name| name.starts_with(typed));
+        Ok((0, matching.map(|name| format!("{name} ")).collect()))
     }
 }
 

@@ -89,10 +89,10 @@ impl Svg {
         thickness: f64,
         cells: &[(usize, usize)],
     ) {
-        let (mut path, mut pen) = (String::new(), None);
+        let (mut path, mut pen_position) = (String::new(), None);
         for run in cells.chunk_by(|left, right| (left.0 + 1, left.1) == *right) {
             let (column, row) = run[0];
-            path += &match pen.replace((column + run.len(), row)) {
+            path += &match pen_position.replace((column + run.len(), row)) {
                 Some((end, pen_row)) if pen_row == row => format!("m{} 0", column - end),
                 _ => format!("M{column} {row}.5"),
             };
@@ -177,14 +177,14 @@ impl Svg {
 
 /// Rounds `min` up to a good distance between grid lines: 1, 2 or 5 times a power of ten. The
 /// result is at least 1.
-pub fn round_step(min: f64) -> f64 {
+pub fn grid_step(min: f64) -> f64 {
     let power = 10f64.powf(min.max(1.0).log10().floor());
     let factor = [1.0, 2.0, 5.0, 10.0].into_iter().find(|factor| min <= factor * power);
     factor.unwrap_or(10.0) * power
 }
 
 /// The number with a comma between groups of three digits.
-pub fn grouped(number: u64) -> String {
+pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (at, digit) in digits.char_indices() {
@@ -216,9 +216,9 @@ mod tests {
 
     #[test]
     fn numbers_are_round_and_grouped() {
-        let steps = [0.3, 1.0, 1.5, 30.0, 51_000.0].map(round_step);
+        let steps = [0.3, 1.0, 1.5, 30.0, 51_000.0].map(grid_step);
         assert_eq!(steps, [1.0, 1.0, 2.0, 50.0, 100_000.0]);
-        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(with_commas), ["0", "999", "1,000", "1,234,567"]);
     }
 
     #[test]

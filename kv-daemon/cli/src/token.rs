@@ -30,8 +30,8 @@ pub fn run(command: TokenCommand) -> Result<(), CliError> {
         let _ = write!(digest, "{byte:02x}");
     }
     let role = format!("{role:?}").to_lowercase();
-    // Check the prefixes first. One invalid line makes servers reject the whole file and keep their
-    // old tokens, so removing a token from the file would no longer revoke it.
+    // Check the prefixes first. If one line is invalid, servers reject the whole file and keep
+    // their old tokens. From then on, removing a token from the file would not revoke that token.
     check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
     let line = json!({ "name": name, "role": role, "sha256": digest, "prefixes": prefixes });
     let lacks_line_end = fs::read(&file).is_ok_and(|old| old.last().is_some_and(|it| *it != b'\n'));

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};
 use crate::data::read_stdin;
-use crate::exit::{CONDITION, CliError};
+use crate::exit::{CONDITION_FAILED, CliError};
 use crate::output::{self, escaped};
 use crate::session::Session;
 
@@ -31,7 +31,7 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     match result.succeeded {
         true => Ok(()),
         // No message, because the result was already printed.
-        false => Err(CliError::new(CONDITION, "")),
+        false => Err(CliError::new(CONDITION_FAILED, "")),
     }
 }
 
@@ -54,9 +54,9 @@ pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     Err(match operations.first() {
         Some(OperationResult::Got(Some(record))) => {
             let value = escaped(&record.value);
-            CliError::new(CONDITION, format!("the value of `{key}` is now `{value}`"))
+            CliError::new(CONDITION_FAILED, format!("the value of `{key}` is now `{value}`"))
         }
-        _ => CliError::new(CONDITION, format!("the key `{key}` does not exist")),
+        _ => CliError::new(CONDITION_FAILED, format!("the key `{key}` does not exist")),
     })
 }
 

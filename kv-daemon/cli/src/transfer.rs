@@ -16,7 +16,7 @@ use kv_service::store::command::{Command, Keys, Operation};
 use serde_json::Value;
 
 use crate::args::{ExportArgs, ImportArgs, MirrorArgs};
-use crate::cluster::{ask_in_turn, get_json};
+use crate::cluster::{ask_until_success, get_json};
 use crate::data::fields;
 use crate::exit::CliError;
 use crate::lock::is_lock_key;
@@ -48,10 +48,10 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         same_revision: true,
         ..ListOptions::default()
     });
-    let (mut out, mut count, mut more) = (output::stdout(), 0, true);
-    while more && !out.get_ref().is_closed {
+    let (mut out, mut count, mut has_more) = (output::stdout(), 0, true);
+    while has_more && !out.get_ref().is_closed {
         let page = listing.next(BATCH_KEYS_MAX as u32).await?;
-        more = page.more;
+        has_more = page.more;
         for item in page.items.into_iter().filter(|item| !is_lock_key(&item.key)) {
             count += 1;
             writeln!(out, "{}", Value::Object(fields(&item.key, &item.record, true)))?;
@@ -147,49 +147,52 @@ fn with_keys_written(count: usize, error: CliError) -> CliError {
 pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError> {
     let mut settings = Settings::new(args.to);
     settings.timeout = session.client.settings().timeout;
-    // The source's token is never used here, because the target could use it to access the source.
+    // The source's token is never used here, because the target could use that token to access the
+    // source.
     settings.token = args.dest_token;
     settings.tls = read_tls(args.dest_ca, args.dest_cert, args.dest_cert_key)?;
     let target = Client::new(settings.clone());
     let writer = Writer::new(settings).await.map_err(with_target_hint)?;
     let writer = Writer { is_mirror: true, ..writer };
     let prefix = Bytes::from(args.prefix.into_bytes());
-    // `cluster_id` would report a refused token as a server that does not answer.
+    // Check the token first: `cluster_id` would report a refused token as a server that does not
+    // answer.
     if let Err(error @ Error::Denied(_)) = session.client.shard_map().await {
         return Err(error.into());
     }
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the source and the target are the same cluster"));
     }
-    // Keys that the next full copy deletes from the target if the source does not have them. With
+    // The next full copy deletes each of these keys from the target, unless the source has the key.
+    // With
     // `--delete`, the set starts as all of the target's keys with the prefix. After the first full
     // copy, it holds only copied keys, so the target's own keys are left alone.
-    let mut copied = match args.delete {
+    let mut copied_keys = match args.delete {
         true => all_keys(&target, &prefix).await?,
         false => BTreeSet::new(),
     };
     loop {
         let mut listing =
             session.client.list(ListOptions { prefix: prefix.clone(), ..Default::default() });
-        let (mut more, mut from) = (true, None);
-        let mut to_delete = std::mem::take(&mut copied);
-        while more {
+        let (mut has_more, mut from) = (true, None);
+        let mut to_delete = std::mem::take(&mut copied_keys);
+        while has_more {
             let page = listing.next(BATCH_KEYS_MAX as u32).await?;
             let revision = page.revision.ok_or_else(|| CliError::usage(SEVERAL_CLUSTERS_ERROR))?;
             from = from.or(Some(EventId { revision: revision + 1, number: 0 }));
-            more = page.more;
+            has_more = page.more;
             let items = page.items.into_iter().filter(|item| !is_lock_key(&item.key));
             let batch: Batch = items.map(|item| (item.key, Some(item.record.value))).collect();
             for key in batch.keys() {
                 to_delete.remove(key);
-                copied.insert(key.clone());
+                copied_keys.insert(key.clone());
             }
             writer.write(batch).await?;
-            session.show_progress(&format!("{} keys", copied.len()));
+            session.show_progress(&format!("{} keys", copied_keys.len()));
         }
         writer.delete(&to_delete).await?;
         session.show_progress("");
-        let keys = counted(copied.len(), "key");
+        let keys = counted(copied_keys.len(), "key");
         session.note(format!("copied {keys}; following the changes"));
         // The watch replays the changes made during the copy. Applying them twice is harmless.
         let range = KeyRange::with_prefix(&prefix);
@@ -198,8 +201,8 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         let mut changes = Batch::new();
         loop {
             // Collect the events that have already arrived, and write them as one batch.
-            let wait = if changes.is_empty() { Duration::MAX } else { Duration::ZERO };
-            match tokio::time::timeout(wait, watcher.next()).await {
+            let wait_limit = if changes.is_empty() { Duration::MAX } else { Duration::ZERO };
+            match tokio::time::timeout(wait_limit, watcher.next()).await {
                 Ok(Some(Ok(event))) if is_lock_key(&event.key) => continue,
                 Ok(Some(Ok(event))) => {
                     changes.insert(event.key, event.record.map(|record| record.value));
@@ -222,8 +225,8 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
             }
             for (key, value) in &changes {
                 match value {
-                    Some(_) => copied.insert(key.clone()),
-                    None => copied.remove(key),
+                    Some(_) => copied_keys.insert(key.clone()),
+                    None => copied_keys.remove(key),
                 };
             }
             writer.write(std::mem::take(&mut changes)).await?;
@@ -231,7 +234,8 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     }
 }
 
-/// Explains a failed first request to the target. The usual hints name the options of the source.
+/// Explains a failed first request to the target. The usual hints would mislead, because they name
+/// the options for the source.
 fn with_target_hint(error: Error) -> CliError {
     let message = match &error {
         Error::Denied(_) => {
@@ -245,17 +249,17 @@ fn with_target_hint(error: Error) -> CliError {
 /// The id of the cluster that `client` connects to.
 async fn cluster_id(client: &Client) -> Result<Value, CliError> {
     let ask = async |server: &ServerUrl| get_json(client, server, "/cluster/status").await;
-    let status = ask_in_turn(&client.settings().servers, ask).await;
+    let status = ask_until_success(&client.settings().servers, ask).await;
     Ok(status.map_err(CliError::no_server)?["cluster"].clone())
 }
 
 /// The names of all keys with this prefix, except locks.
 async fn all_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<Bytes>, CliError> {
     let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
-    let (mut listing, mut keys, mut more) = (client.list(options), BTreeSet::new(), true);
-    while more {
+    let (mut listing, mut keys, mut has_more) = (client.list(options), BTreeSet::new(), true);
+    while has_more {
         let page = listing.next(BATCH_KEYS_MAX as u32).await?;
-        more = page.more;
+        has_more = page.more;
         keys.extend(page.items.into_iter().map(|item| item.key).filter(|key| !is_lock_key(key)));
     }
     Ok(keys)
@@ -268,7 +272,8 @@ struct Writer {
     /// transaction.
     is_sharded: bool,
     /// Whether this is the writer of `kv mirror`. That writer keeps retrying while no server is
-    /// available, and writes only values that differ, so that two clusters can mirror each other.
+    /// available, and writes only values that differ, so that two clusters can mirror each other
+    /// without an endless loop of writes.
     is_mirror: bool,
 }
 
@@ -276,7 +281,7 @@ impl Writer {
     /// Creates a writer whose client sends no idempotency keys. The cluster would have to store an
     /// answer for each such key, and writing the same values twice is harmless anyway.
     async fn new(mut settings: Settings) -> Result<Writer, Error> {
-        settings.repeat_writes = false;
+        settings.idempotent_writes = false;
         let client = Client::new(settings);
         let is_sharded = client.shard_map().await?.is_some();
         Ok(Writer { client, is_sharded, is_mirror: false })
@@ -310,6 +315,7 @@ impl Writer {
         }
     }
 
+    /// Reads the keys of `batch`, and writes only those whose values differ.
     async fn write_differences(&self, mut batch: Batch) -> Result<(), Error> {
         let keys: Vec<Bytes> = batch.keys().cloned().collect();
         let read = |key: Bytes| async move {

@@ -22,8 +22,8 @@ pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
     let from = args.from.map(|revision| EventId { revision, number: 0 });
     let options = WatchOptions { range, from, with_previous: args.prev };
     let mut watcher = session.client.watch(options).await;
-    let mut left = args.count.unwrap_or(u64::MAX);
-    while 0 < left {
+    let mut events_left = args.count.unwrap_or(u64::MAX);
+    while 0 < events_left {
         let event = match watcher.next().await {
             Some(Ok(event)) => event,
             Some(Err(error @ kv_client::Error::Unavailable(_))) => {
@@ -44,7 +44,7 @@ pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
             }
             [program, arguments @ ..] => run(program, arguments, &event)?,
         }
-        left -= 1;
+        events_left -= 1;
     }
     Ok(())
 }

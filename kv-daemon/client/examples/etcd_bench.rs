@@ -55,14 +55,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-async fn calls_per_second(channels: &[Channel], writes: bool) -> Result<f64, Status> {
+/// Measures the throughput of puts if `measure_puts` is true, and of gets otherwise.
+async fn calls_per_second(channels: &[Channel], measure_puts: bool) -> Result<f64, Status> {
     let (begin, mut clients) = (Instant::now(), JoinSet::new());
     for (client, channel) in (0..CLIENTS).zip(channels.iter().cloned().cycle()) {
         clients.spawn(async move {
             let mut calls = 0;
             while begin.elapsed() < DURATION {
                 let key = format!("bench/{client:04}/{:05}", calls % KEYS_PER_CLIENT).into();
-                if writes {
+                if measure_puts {
                     put(&channel, key).await?;
                 } else {
                     let get = RangeRequest { key, ..Default::default() };

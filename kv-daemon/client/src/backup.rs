@@ -25,13 +25,13 @@ impl Client {
     /// [`Error::Denied`] without the token of an admin, and [`Error::Unavailable`] if no server
     /// sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
-        let mut last = Error::Unavailable("no server is configured".to_owned());
+        let mut last_error = Error::Unavailable("no server is configured".to_owned());
         // Try only the configured servers. The shard map also lists servers of other clusters,
         // which hold different keys.
         for server in &self.settings().servers {
             let deadline = Instant::now() + self.settings().timeout;
             let response = self.inner.pool.stream(server, &Call::get("/backup"), deadline).await;
-            last = match response {
+            last_error = match response {
                 Ok(response) if response.status().is_success() => {
                     return Ok(BackupStream { body: response.into_body() });
                 }
@@ -50,7 +50,7 @@ impl Client {
                 }
             };
         }
-        Err(last)
+        Err(last_error)
     }
 }
 

@@ -170,12 +170,17 @@ mod tests {
         }
     }
 
-    fn classified(access: Access, status: u16, name: &str, outcome: &str) -> NextStep {
+    fn classify_problem(
+        access: Access,
+        status: u16,
+        problem_kind: &str,
+        outcome: &str,
+    ) -> NextStep {
         let outcome = match outcome {
             "" => String::new(),
             outcome => format!(",\"outcome\":\"{outcome}\""),
         };
-        let body = format!("{{\"type\":\"urn:kv:{name}\",\"title\":\"t\"{outcome}}}");
+        let body = format!("{{\"type\":\"urn:kv:{problem_kind}\",\"title\":\"t\"{outcome}}}");
         classify(access, Ok(reply(status, &body)))
     }
 
@@ -184,10 +189,10 @@ mod tests {
     fn a_write_is_sent_again_only_if_it_was_not_applied() {
         for status in 400..=599 {
             for outcome in ["", "something-new"] {
-                let next = classified(Access::Write, status, "x", outcome);
+                let next = classify_problem(Access::Write, status, "x", outcome);
                 assert!(matches!(next, NextStep::Fail(_)), "{status} {outcome}: {next:?}");
             }
-            let next = classified(Access::Write, status, "x", "unknown");
+            let next = classify_problem(Access::Write, status, "x", "unknown");
             let is_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
             assert!(is_unknown, "{status}: {next:?}");
             let next = classify(Access::Write, Ok(reply(status, "bad gateway")));
@@ -206,21 +211,24 @@ mod tests {
         for (status, name) in
             [(503, "no-leader"), (429, "busy"), (507, "no-space"), (504, "deadline")]
         {
-            assert!(retries(classified(Write, status, name, "not_applied")), "{name}");
-            assert!(retries(classified(Read, status, name, "")), "{name}");
+            assert!(retries(classify_problem(Write, status, name, "not_applied")), "{name}");
+            assert!(retries(classify_problem(Read, status, name, "")), "{name}");
         }
-        let unknown = classified(Write, 503, "leader-lost", "unknown");
+        let unknown = classify_problem(Write, 503, "leader-lost", "unknown");
         assert!(matches!(unknown, NextStep::Fail(Error::OutcomeUnknown(_))));
-        assert!(matches!(classified(Read, 404, "no-key", ""), NextStep::Return(_)));
+        assert!(matches!(classify_problem(Read, 404, "no-key", ""), NextStep::Return(_)));
         assert!(matches!(
-            classified(Read, 404, "no-route", ""),
+            classify_problem(Read, 404, "no-route", ""),
             NextStep::Fail(Error::InvalidRequest(_))
         ));
         assert!(matches!(
-            classified(Write, 413, "too-large", ""),
+            classify_problem(Write, 413, "too-large", ""),
             NextStep::Fail(Error::TooLarge(_))
         ));
-        assert!(matches!(classified(Write, 403, "denied", ""), NextStep::Fail(Error::Denied(_))));
+        assert!(matches!(
+            classify_problem(Write, 403, "denied", ""),
+            NextStep::Fail(Error::Denied(_))
+        ));
         assert!(matches!(classify(Read, Ok(reply(200, "x"))), NextStep::Return(_)));
         assert!(matches!(
             classify(Read, Ok(reply(404, "<html>"))),
@@ -239,7 +247,7 @@ mod tests {
     fn a_busy_server_says_how_long_to_wait() {
         let body = r#"{"type":"urn:kv:busy","outcome":"not_applied","retry_after_ms":500}"#;
         let NextStep::Retry { after, error } = classify(Access::Write, Ok(reply(429, body))) else {
-            panic!("no retry");
+            panic!("the request is not retried");
         };
         assert_eq!(after, Some(Duration::from_millis(500)));
         assert!(matches!(error, Error::NotApplied(problem) if problem.kind == "busy"));
@@ -255,7 +263,7 @@ mod tests {
             panic!("not a redirect");
         };
         assert_eq!((moved.owner.as_str(), moved.epoch.0), ("two", 5));
-        let bare = classified(Access::Read, 421, "moved", "");
+        let bare = classify_problem(Access::Read, 421, "moved", "");
         assert!(matches!(bare, NextStep::Redirect { moved: None, .. }));
     }
 }

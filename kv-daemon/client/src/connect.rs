@@ -14,7 +14,8 @@ use crate::tls::ClientTls;
 
 /// The timeout for the DNS lookup, and for connecting to each address that it returns.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for the TLS handshake. It is longer because the handshake needs CPU time.
+/// The timeout for the TLS handshake. It is longer than `CONNECT_TIMEOUT` because the handshake
+/// needs CPU time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before starting another connection attempt, while earlier attempts keep running. The
 /// kernel resends a lost SYN only after one second, so a fresh attempt connects sooner once the
@@ -41,19 +42,19 @@ pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, C
 }
 
 async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
-    let found = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
-    let candidates = match found {
+    let lookup = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
+    let candidates = match lookup {
         Ok(Ok(candidates)) => candidates,
         Ok(Err(error)) => return Err(lookup_failed(address, &error.to_string())),
         Err(_) => return Err(lookup_failed(address, "no answer in time")),
     };
     let mut refused_everywhere = true;
-    let mut last = None;
+    let mut last_error = None;
     for candidate in candidates {
         let error = match timeout(CONNECT_TIMEOUT, connect_to(candidate)).await {
             Ok(Ok(stream)) => {
-                let prepared = configure_socket(&stream);
-                prepared.map_err(|error| ConnectError {
+                let configure_result = configure_socket(&stream);
+                configure_result.map_err(|error| ConnectError {
                     refused_everywhere: false,
                     text: error_text(&error),
                 })?;
@@ -65,9 +66,9 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
             }
         };
         refused_everywhere &= error.kind() == io::ErrorKind::ConnectionRefused;
-        last = Some(error);
+        last_error = Some(error);
     }
-    match last {
+    match last_error {
         Some(error) => Err(ConnectError { refused_everywhere, text: error_text(&error) }),
         None => Err(lookup_failed(address, "the host name has no address")),
     }
@@ -90,7 +91,8 @@ async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     enable_keep_alive(stream)?;
-    // Without this limit, it can take minutes until unacknowledged data makes the connection fail.
+    // Fail the connection if sent data stays unacknowledged for 5000 ms. By default that can take
+    // minutes.
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, 5000)?;
     Ok(())

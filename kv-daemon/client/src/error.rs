@@ -13,8 +13,8 @@ pub enum Error {
     /// full. All retries within the timeout failed, but a later attempt may succeed. Nothing was
     /// changed.
     NotApplied(Problem),
-    /// The outcome of a write is unknown: it may have been applied, or may be applied later. Read
-    /// the key before writing again.
+    /// The outcome of a write is unknown: it might have been applied, or might be applied later.
+    /// Read the key before writing again.
     OutcomeUnknown(String),
     /// A read was not answered in time.
     Timeout(String),

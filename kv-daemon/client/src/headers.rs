@@ -27,15 +27,15 @@ pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 
 /// Parses the revisions in an `If-Match` or `If-None-Match` header, such as `"7", W/"9"`. `None` if
-/// the header is not a list of ETags.
+/// the header is not a list of ETags. Weak tags (`W/`) are skipped unless `accepts_weak` is set.
 pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
     let (mut revisions, mut rest) = (Vec::new(), line.trim());
     while !rest.is_empty() {
-        let weak = rest.strip_prefix("W/");
-        let (tag, after) = weak.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
+        let after_weak_prefix = rest.strip_prefix("W/");
+        let (tag, after) = after_weak_prefix.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
         // Our ETags are revisions. Any other tag is valid syntax, but matches no key.
-        let ours = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
-        revisions.extend(ours.filter(|_| accepts_weak || weak.is_none()));
+        let tag_revision = tag.parse::<u64>().ok().filter(|revision| revision.to_string() == tag);
+        revisions.extend(tag_revision.filter(|_| accepts_weak || after_weak_prefix.is_none()));
         rest = after.trim_start();
         if !rest.is_empty() {
             rest = Some(rest.strip_prefix(',')?.trim_start()).filter(|it| !it.is_empty())?;
@@ -46,7 +46,7 @@ pub fn parse_etags(line: &str, accepts_weak: bool) -> Option<Vec<u64>> {
 
 /// Where a watch resumes: the position right after the event in `Last-Event-ID`. An event id has
 /// the form `revision.number`. A bare `revision` resumes after all events of that revision.
-pub fn position_after(last_event_id: &str) -> Option<EventId> {
+pub fn position_after_event(last_event_id: &str) -> Option<EventId> {
     let EventId { revision, number } = match last_event_id.parse() {
         Ok(revision) => EventId { revision, number: u32::MAX },
         Err(_) => last_event_id.parse().ok()?,

@@ -1,5 +1,5 @@
-//! Writing, reading and deleting one key: builds the request and reads the answer. Retries and the
-//! choice of the server are in [`crate::retry`].
+//! Writes, reads and deletes keys, and runs transactions. Each method builds the request and reads
+//! the answer. Retries and the choice of the server are in [`crate::retry`].
 
 use bytes::Bytes;
 use hyper::Method;
@@ -184,13 +184,14 @@ impl Client {
         if cluster.is_none() {
             return Ok(first);
         }
-        // The client did not know that the store is sharded. Repeat the delete on all clusters.
+        // The client did not know that the store is sharded. Only the cluster that got the request
+        // has deleted its keys, so repeat the delete on all clusters.
         let (others, _) = self.delete_range(prefix, end, true).await?;
         Ok(Deleted { deleted: first.deleted + others.deleted, ..others })
     }
 
-    /// Sends one range delete, which reaches all clusters if `is_sharded`. If the delete reached
-    /// only one of several clusters, also returns that cluster's name.
+    /// Sends one range delete, which reaches all clusters if `is_sharded`. Returns the result, and
+    /// the name of the cluster if the delete reached only one of several clusters.
     async fn delete_range(
         &self,
         prefix: &[u8],
@@ -238,10 +239,10 @@ impl Client {
 }
 
 impl Client {
-    /// If `repeat_writes` is set, adds a random `Idempotency-Key`, which makes the write safe to
-    /// retry.
+    /// If `idempotent_writes` is set, adds a random `Idempotency-Key`, which makes the write safe
+    /// to retry.
     pub(super) fn add_retry_key(&self, call: &mut Call) {
-        if self.settings().repeat_writes {
+        if self.settings().idempotent_writes {
             let key = format!("{:016x}{:016x}", random(), random());
             let key = HeaderValue::from_str(&key).expect("digits are visible ASCII");
             call.headers.insert(&IDEMPOTENCY_KEY, key);

@@ -20,9 +20,10 @@ impl Client {
     /// its id. Attach keys to the lease with [`PutOptions`](crate::PutOptions). If the lease is not
     /// renewed in time, it ends, and its keys are deleted.
     ///
-    /// If several clusters share a shard map, a lease belongs to the slot of `key`, and moves with
-    /// that slot. Pass the same `key` to the other lease methods, and attach only keys with the
-    /// same `{tag}`: if a lease has keys in other slots, those slots cannot move to another
+    /// If several clusters share a shard map, a lease belongs to the slot (group of keys) that
+    /// contains `key`, and moves with that slot. Pass the same `key` to the other lease methods,
+    /// and attach only keys with the same hash tag `{tag}`, which puts them in the same slot. If a
+    /// lease has keys in other slots, neither those slots nor the lease's slot can move to another
     /// cluster. With a single cluster, `key` may be empty.
     ///
     /// # Errors

@@ -26,18 +26,19 @@
 //! Rules:
 //!
 //! - A read is retried until its timeout. A write is retried only if none of its bytes were sent,
-//!   or if a server reports `not_applied`. With [`Settings::repeat_writes`], it is also retried if
-//!   it may have been applied: its `Idempotency-Key` lets the servers detect the duplicate and
-//!   apply the write only once.
+//!   or if a server reports `not_applied`. With [`Settings::idempotent_writes`], a write is also
+//!   retried if its outcome is unknown: the header `Idempotency-Key` lets the servers detect the
+//!   duplicate and apply the write only once.
 //! - After all servers have failed, the client waits before the next round, with exponential
 //!   backoff and jitter.
 //! - If several clusters share a shard map (`docs/carp.md`), the client fetches the map before its
 //!   first request and sends each key to its owner, with the map's epoch in `Carp-Epoch`. If an
-//!   answer names a larger epoch, it fetches the newer map in the background. Status 421 is a
-//!   redirect that names the key's owner: the client corrects its copy of the map and asks that
-//!   owner. If the redirect is outdated, the node that sent it is lagging, and the client asks the
-//!   next node. In this way a request reaches its key even while slots (groups of keys) move
-//!   between clusters. Without a map, all requests go to the configured servers.
+//!   answer names a larger epoch (version of the map), the client fetches the newer map in the
+//!   background. Status 421 is a redirect that names the key's owner: the client corrects its copy
+//!   of the map and asks that owner. If the redirect is outdated, the node that sent it is lagging,
+//!   and the client asks the next node. In this way a request reaches its key even while slots
+//!   (groups of keys) move between clusters. Without a map, all requests go to the configured
+//!   servers.
 //! - Servers are tried in the order given, starting with the one that answered most recently.
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
@@ -100,11 +101,12 @@ pub struct Settings {
     /// Whether to fetch the shard map and ask the owner of a key directly. If false, the servers
     /// forward requests.
     pub use_shard_map: bool,
-    /// Whether to repeat a write that may have been applied, so that [`Error::OutcomeUnknown`] is
-    /// rare. Default: false, because this setting makes the cluster keep the answer to each write
-    /// for ten minutes. The cluster has room for the answers to about 300 writes per second. Writes
-    /// beyond that rate are sent only once, as without this setting.
-    pub repeat_writes: bool,
+    /// Whether to give each write an `Idempotency-Key` and retry the write if its outcome is
+    /// unknown, so that [`Error::OutcomeUnknown`] is rare. Default: false, because this setting
+    /// makes the cluster keep the answer to each write for ten minutes. The cluster has room for
+    /// the answers to about 300 writes per second. Writes beyond that rate are sent without that
+    /// header, and are not retried if their outcome is unknown.
+    pub idempotent_writes: bool,
     /// The certificates for `https://` URLs. Default: those that this machine trusts.
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
@@ -148,7 +150,7 @@ impl Settings {
             servers,
             timeout: Duration::from_secs(5),
             use_shard_map: true,
-            repeat_writes: false,
+            idempotent_writes: false,
             tls: None,
             token: None,
             observer: None,
@@ -163,7 +165,7 @@ impl fmt::Debug for Settings {
             .field("servers", &self.servers)
             .field("timeout", &self.timeout)
             .field("use_shard_map", &self.use_shard_map)
-            .field("repeat_writes", &self.repeat_writes)
+            .field("idempotent_writes", &self.idempotent_writes)
             .finish_non_exhaustive()
     }
 }
@@ -182,7 +184,7 @@ struct Inner {
     channels: tokio::sync::Mutex<HashMap<ServerUrl, grpc::Channel>>,
     routes: RouteCache,
     /// Whether a task is fetching the shard map in the background.
-    is_fetching: AtomicBool,
+    is_fetching_map: AtomicBool,
 }
 
 impl Client {
@@ -194,8 +196,8 @@ impl Client {
         let routes = RouteCache::new(settings.servers.clone());
         let pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
         let channels = Default::default();
-        let is_fetching = AtomicBool::new(false);
-        Client { inner: Arc::new(Inner { settings, pool, channels, routes, is_fetching }) }
+        let is_fetching_map = AtomicBool::new(false);
+        Client { inner: Arc::new(Inner { settings, pool, channels, routes, is_fetching_map }) }
     }
 
     /// Opens a dedicated connection to a server, for programs that speak HTTP themselves.

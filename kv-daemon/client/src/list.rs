@@ -58,6 +58,7 @@ pub struct ListPage {
 pub struct Listing {
     client: Client,
     options: ListOptions,
+    /// Where the next page begins; `None` if the next page is the first one.
     cursor: Option<String>,
     /// The revision of the first page.
     revision: Option<u64>,

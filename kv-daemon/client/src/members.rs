@@ -24,15 +24,20 @@ pub struct NewLeader {
 }
 
 impl Client {
-    /// Adds the node `name` at `host:port`, which must be running. Returns the member once it has
-    /// its final role (voter or read replica). If that takes longer than the request's timeout,
-    /// returns the member's progress so far.
+    /// Adds the node `name` at `host:port`, which must be running. It becomes a voter if `is_voter`
+    /// is true. Returns the member once it has its final role (voter or read replica). If that
+    /// takes longer than the request's timeout, returns the member's progress so far.
     ///
     /// # Errors
     /// After [`Error::InvalidRequest`], the node was not added, and the error says why.
-    pub async fn add_member(&self, name: &str, address: &str, votes: bool) -> Result<Value, Error> {
+    pub async fn add_member(
+        &self,
+        name: &str,
+        address: &str,
+        is_voter: bool,
+    ) -> Result<Value, Error> {
         let body =
-            json!(AddRequest { address: address.into(), id: Some(name.into()), voter: votes });
+            json!(AddRequest { address: address.into(), id: Some(name.into()), voter: is_voter });
         parse_json(
             &self.send_to_first_server(Method::POST, "/cluster/nodes?wait", Some(&body)).await?,
         )
@@ -86,13 +91,13 @@ impl Client {
     ) -> Result<Reply, Error> {
         let mut call = Call::new(method, target);
         call.body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
-        let mut last = Error::Unavailable("no server is configured".to_owned());
+        let mut last_error = Error::Unavailable("no server is configured".to_owned());
         for server in &self.settings().servers {
-            match self.write_at(server, call.clone()).await {
-                Err(error @ Error::Unavailable(_)) => last = error,
+            match self.write_to_server(server, call.clone()).await {
+                Err(error @ Error::Unavailable(_)) => last_error = error,
                 result => return result,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }

@@ -137,7 +137,7 @@ impl Pool {
         let mut request = Some(self.build_request(server, call).map_err(NothingSent)?);
         loop {
             let idle = self.take_idle(server);
-            let is_new = idle.is_none();
+            let is_new_connection = idle.is_none();
             let sender = match idle {
                 Some(sender) => Ok(Ok(sender)),
                 None => timeout_at(deadline.into(), self.open(server)).await,
@@ -151,20 +151,21 @@ impl Pool {
             };
             match timeout_at(deadline.into(), sender.ready()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) if !is_new => continue,
+                Ok(Err(_)) if !is_new_connection => continue,
                 Ok(Err(error)) => return Err(NothingSent(error_text(&error))),
                 Err(_) => {
                     return Err(NothingSent("no connection in time".to_owned()));
                 }
             }
-            let sent = request.take().expect("the loop repeats only while the request is unsent");
-            let answered = timeout_at(deadline.into(), sender.try_send_request(sent)).await;
-            let response = match answered {
+            let to_send =
+                request.take().expect("the loop repeats only while the request is unsent");
+            let send_result = timeout_at(deadline.into(), sender.try_send_request(to_send)).await;
+            let response = match send_result {
                 Ok(Ok(response)) => response,
                 Ok(Err(mut error)) => match error.take_message() {
                     // The server closed the connection before the first byte was sent. That is
                     // normal for an idle connection: use the next idle one, or open a new one.
-                    Some(unsent) if !is_new => {
+                    Some(unsent) if !is_new_connection => {
                         request = Some(unsent);
                         continue;
                     }
@@ -230,9 +231,9 @@ impl Pool {
             return;
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if IDLE_CONNECTIONS_MAX <= count(&idle) {
+        if IDLE_CONNECTIONS_MAX <= connection_count(&idle) {
             idle.values_mut().for_each(|list| list.retain(is_usable));
-            if IDLE_CONNECTIONS_MAX <= count(&idle) {
+            if IDLE_CONNECTIONS_MAX <= connection_count(&idle) {
                 return;
             }
         }
@@ -294,14 +295,14 @@ impl Pool {
     }
 }
 
-/// Leaves out the token.
+/// The output leaves out the token, which is secret.
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool").field("tls", &self.tls).finish_non_exhaustive()
     }
 }
 
-fn count(idle: &HashMap<ServerUrl, Vec<IdleConnection>>) -> usize {
+fn connection_count(idle: &HashMap<ServerUrl, Vec<IdleConnection>>) -> usize {
     idle.values().map(Vec::len).sum()
 }
 

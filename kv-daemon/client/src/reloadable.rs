@@ -6,33 +6,33 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::SystemTime;
 
-type Make<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
+type Loader<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
 /// A file's modification time and length; `None` if it cannot be read.
-type Stamp = Option<(SystemTime, u64)>;
+type FileStamp = Option<(SystemTime, u64)>;
 
 /// A value that is loaded from files, and can be reloaded when they change.
 pub struct Reloadable<T> {
     paths: Vec<PathBuf>,
-    make: Make<T>,
+    load: Loader<T>,
     value: RwLock<Arc<T>>,
     /// The stamps of the files at the last attempt to load the value.
-    stamps: Mutex<Vec<Stamp>>,
+    stamps: Mutex<Vec<FileStamp>>,
 }
 
 impl<T> Reloadable<T> {
-    /// Loads the value by calling `make`, which must read the files at `paths`.
+    /// Loads the value by calling `load`, which must read the files at `paths`.
     ///
     /// # Errors
-    /// `make` has failed.
+    /// `load` has failed.
     pub fn read(
         paths: Vec<PathBuf>,
-        make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
+        load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Reloadable<T>, String> {
         // Take the stamps before reading, so that `refresh` notices a change made during the read.
         let stamps = Mutex::new(stamps(&paths));
-        let value = RwLock::new(Arc::new(make()?));
-        Ok(Reloadable { paths, make: Box::new(make), value, stamps })
+        let value = RwLock::new(Arc::new(load()?));
+        Ok(Reloadable { paths, load: Box::new(load), value, stamps })
     }
 
     /// The current value. The caller can keep it after the files have changed.
@@ -43,16 +43,16 @@ impl<T> Reloadable<T> {
     /// Reloads the value if a file has changed. Returns whether the value was reloaded.
     ///
     /// # Errors
-    /// `make`, the function given to `read`, has failed. The old value stays in use until the files
+    /// `load`, the function given to `read`, has failed. The old value stays in use until the files
     /// change again.
     pub fn refresh(&self) -> Result<bool, String> {
-        let now = stamps(&self.paths);
-        let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        if *known == now {
+        let current_stamps = stamps(&self.paths);
+        let mut known_stamps = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
+        if *known_stamps == current_stamps {
             return Ok(false);
         }
-        *known = now;
-        let value = Arc::new((self.make)()?);
+        *known_stamps = current_stamps;
+        let value = Arc::new((self.load)()?);
         *self.value.write().unwrap_or_else(PoisonError::into_inner) = value;
         Ok(true)
     }
@@ -64,10 +64,10 @@ impl<T> fmt::Debug for Reloadable<T> {
     }
 }
 
-fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
+fn stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
     let stamp = |path: &PathBuf| {
-        let found = fs::File::open(path).ok()?.metadata().ok()?;
-        Some((found.modified().ok()?, found.len()))
+        let metadata = fs::File::open(path).ok()?.metadata().ok()?;
+        Some((metadata.modified().ok()?, metadata.len()))
     };
     paths.iter().map(stamp).collect()
 }
@@ -81,12 +81,12 @@ mod tests {
         let path = std::env::temp_dir().join(format!("reloadable-{}", std::process::id()));
         let write = |text: &str| fs::write(&path, text).unwrap();
         write("1");
-        let read = path.clone();
-        let make = move || {
-            let text = fs::read_to_string(&read).map_err(|error| error.to_string())?;
+        let path_to_read = path.clone();
+        let load = move || {
+            let text = fs::read_to_string(&path_to_read).map_err(|error| error.to_string())?;
             text.parse::<u32>().map_err(|error| error.to_string())
         };
-        let value = Reloadable::read(vec![path.clone()], make).unwrap();
+        let value = Reloadable::read(vec![path.clone()], load).unwrap();
         assert_eq!((*value.get(), value.refresh()), (1, Ok(false)));
         write("no number");
         value.refresh().unwrap_err();

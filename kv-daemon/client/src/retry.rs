@@ -41,39 +41,40 @@ impl Client {
         let deadline = Instant::now() + self.settings().timeout;
         self.refresh_map(deadline).await;
         let (mut attempt, mut rounds) = (0, 0);
-        // `is_repeatable`: the write has a retry key (`Idempotency-Key`), so resending it is safe.
-        // `may_be_applied`: an earlier attempt may have been applied.
-        let (mut is_repeatable, mut may_be_applied) =
+        // A write with a retry key (`Idempotency-Key`) is safe to resend. `may_be_applied` is set
+        // once the outcome of an attempt is unknown.
+        let (mut has_retry_key, mut may_be_applied) =
             (call.headers.contains_key(&IDEMPOTENCY_KEY), false);
         loop {
             let route = match key {
                 Some(key) => routes.route(key),
                 None => Route { servers: routes.all_servers(), epoch: None },
             };
-            let count = route.servers.list().len();
+            let server_count = route.servers.list().len();
             let index = route.servers.index(attempt);
             let server = &route.servers.list()[index];
-            let left = deadline.saturating_duration_since(Instant::now());
-            let is_unsafe_to_resend = access == Access::Write && !is_repeatable;
-            let time = attempt_timeout(is_unsafe_to_resend, left, count);
-            let sent = with_timeout_and_epoch(&call, time, route.epoch);
-            let until = Instant::now() + time + ANSWER_GRACE;
-            let result = self.exchange(server, &sent, until).await;
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let is_unsafe_to_resend = access == Access::Write && !has_retry_key;
+            let timeout = attempt_timeout(is_unsafe_to_resend, time_left, server_count);
+            let attempt_call = with_timeout_and_epoch(&call, timeout, route.epoch);
+            let until = Instant::now() + timeout + ANSWER_GRACE;
+            let result = self.exchange(server, &attempt_call, until).await;
             let next = classify(access, result);
-            let is_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
-            may_be_applied |= is_unknown;
-            let add_server_url =
+            let is_outcome_unknown = matches!(next, NextStep::Fail(Error::OutcomeUnknown(_)));
+            may_be_applied |= is_outcome_unknown;
+            let final_error =
                 |error| add_server_url(server, error_to_report(error, may_be_applied));
             let (retry_after, error) = match next {
                 NextStep::Return(reply) => {
                     route.servers.prefer(index);
                     return Ok(reply);
                 }
-                NextStep::Fail(error) if is_unknown && is_repeatable => (None, error),
-                NextStep::Fail(error) => return Err(add_server_url(error)),
-                // A redirect is followed only if it is newer than what we know about the slot, so
-                // redirects cannot loop. Resending a write there is safe: the stored answers that
-                // detect duplicate writes move to the new owner together with their slot.
+                NextStep::Fail(error) if is_outcome_unknown && has_retry_key => (None, error),
+                NextStep::Fail(error) => return Err(final_error(error)),
+                // A redirect is followed only if it is newer than what we know about the key's slot
+                // (group of keys), so redirects cannot loop. Resending a write to the new owner is
+                // safe: a cluster detects duplicate writes by the answers that it has stored, and
+                // those answers move with their slot.
                 NextStep::Redirect { moved: Some(moved), .. }
                     if Instant::now() < deadline && routes.on_redirect(&moved) =>
                 {
@@ -98,7 +99,7 @@ impl Client {
                     if problem.kind == "retry-keys-full" && !may_be_applied =>
                 {
                     call.headers.remove(&IDEMPOTENCY_KEY);
-                    is_repeatable = false;
+                    has_retry_key = false;
                     continue;
                 }
                 NextStep::Retry { after, error } => (after, error),
@@ -106,17 +107,17 @@ impl Client {
             attempt += 1;
             let is_busy = matches!(&error, Error::NotApplied(problem) if problem.status == 429);
             let mut wait = Duration::ZERO;
-            if is_busy || attempt % count == 0 {
+            if is_busy || attempt % server_count == 0 {
                 wait = backoff(rounds, random()).max(retry_after.unwrap_or_default());
                 rounds += 1;
             }
             if deadline <= Instant::now() + wait {
-                return Err(add_server_url(error));
+                return Err(final_error(error));
             }
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
             // the key now.
-            if route.epoch.is_some() && attempt % count == 0 {
+            if route.epoch.is_some() && attempt % server_count == 0 {
                 let _ = self.fetch_map(deadline).await;
             }
         }
@@ -136,7 +137,11 @@ impl Client {
     }
 
     /// Sends a write to this server, without retries.
-    pub(super) async fn write_at(&self, server: &ServerUrl, call: Call) -> Result<Reply, Error> {
+    pub(super) async fn write_to_server(
+        &self,
+        server: &ServerUrl,
+        call: Call,
+    ) -> Result<Reply, Error> {
         match classify(Access::Write, self.exchange_once(server, &call).await) {
             NextStep::Return(reply) => Ok(reply),
             NextStep::Fail(error)
@@ -179,11 +184,11 @@ impl Client {
             // If no server answers, the request itself will report why.
             Freshness::Unknown => drop(self.fetch_map(deadline).await),
             Freshness::Stale => {
-                if !self.inner.is_fetching.swap(true, Ordering::Relaxed) {
+                if !self.inner.is_fetching_map.swap(true, Ordering::Relaxed) {
                     let client = self.clone();
                     tokio::spawn(async move {
                         let _ = client.fetch_map(deadline).await;
-                        client.inner.is_fetching.store(false, Ordering::Relaxed);
+                        client.inner.is_fetching_map.store(false, Ordering::Relaxed);
                     });
                 }
             }
@@ -192,8 +197,8 @@ impl Client {
 
     /// Asks the servers in turn for the shard map, until one sends it. If the client has seen no
     /// sign that a map exists, it also stops at the first server that says it has none. Servers
-    /// with an outdated map are skipped. If the search fails, the error is a refusal of the token
-    /// if there was one, and otherwise that of the last server.
+    /// with an outdated map are skipped. If the search fails, returns [`Error::Denied`] if any
+    /// server refused the token, and otherwise the error of the last server.
     pub(super) async fn fetch_map(&self, deadline: Instant) -> Result<(), Error> {
         let routes = &self.inner.routes;
         let servers = routes.all_servers();
@@ -227,7 +232,8 @@ impl Client {
                     routes.on_not_modified();
                     return Ok(());
                 }
-                // This server's cluster has no map, but another cluster may. Keep asking.
+                // This server's cluster has no map, but another cluster might have one. Keep
+                // asking.
                 404 if routes.knows_of_map() => {}
                 404 => {
                     routes.on_no_map();
@@ -267,7 +273,7 @@ impl Client {
         if let Ok(reply) = &result
             && let Some(epoch) = reply.number(&EPOCH)
         {
-            self.inner.routes.on_epoch(Epoch(epoch));
+            self.inner.routes.note_server_epoch(Epoch(epoch));
         }
         result
     }
@@ -275,10 +281,10 @@ impl Client {
 
 /// A copy of the request for one attempt. It carries the time left, and the epoch of the shard map
 /// that was used to route it.
-fn with_timeout_and_epoch(call: &Call, left: Duration, epoch: Option<Epoch>) -> Call {
+fn with_timeout_and_epoch(call: &Call, time_left: Duration, epoch: Option<Epoch>) -> Call {
     let mut call = call.clone();
     // A server refuses `0ms` and more than ten minutes.
-    let millis = left.as_millis().clamp(1, 600_000);
+    let millis = time_left.as_millis().clamp(1, 600_000);
     push_param(&mut call.target, "timeout", format!("{millis}ms").as_bytes());
     if let Some(epoch) = epoch {
         call.headers.insert(&EPOCH, HeaderValue::from(epoch.0));
@@ -289,12 +295,13 @@ fn with_timeout_and_epoch(call: &Call, left: Duration, epoch: Option<Epoch>) -> 
 /// How long to wait for one server. A write without a retry key (`is_unsafe_to_resend`) gets all
 /// the time that is left, because sending it to another server could apply it twice. Other requests
 /// leave time to ask another server, if there is one.
-fn attempt_timeout(is_unsafe_to_resend: bool, left: Duration, servers: usize) -> Duration {
-    if is_unsafe_to_resend || servers == 1 { left } else { left / 2 }
+fn attempt_timeout(is_unsafe_to_resend: bool, time_left: Duration, servers: usize) -> Duration {
+    if is_unsafe_to_resend || servers == 1 { time_left } else { time_left / 2 }
 }
 
-/// The error to report for a request. If an earlier attempt may have been applied, the outcome is
-/// unknown unless this error is about the write itself: its condition failed, or it is too large.
+/// The error to report for a request. If an earlier attempt might have been applied, the error
+/// becomes `OutcomeUnknown`. Errors about the write itself (a failed condition, or a value that is
+/// too large) are reported unchanged.
 fn error_to_report(error: Error, may_be_applied: bool) -> Error {
     match error {
         Error::OutcomeUnknown(_) | Error::ConditionFailed { .. } | Error::TooLarge(_) => error,
@@ -308,6 +315,7 @@ fn error_to_report(error: Error, may_be_applied: bool) -> Error {
 /// together do not retry together.
 pub(super) fn backoff(round: u32, random: u64) -> Duration {
     let full = BACKOFF_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MAX);
+    // A number in `0.0..1.0`, made of the top 53 bits, which is the precision of an `f64`.
     let fraction = (random >> 11) as f64 / (1u64 << 53) as f64;
     full.mul_f64(0.5 + fraction / 2.0)
 }
@@ -358,9 +366,9 @@ mod tests {
 
     #[test]
     fn a_write_waits_for_its_answer_and_a_read_leaves_time_for_another_server() {
-        let left = Duration::from_secs(4);
-        assert_eq!(attempt_timeout(true, left, 3), left);
-        assert_eq!(attempt_timeout(false, left, 3), left / 2);
-        assert_eq!(attempt_timeout(false, left, 1), left);
+        let time_left = Duration::from_secs(4);
+        assert_eq!(attempt_timeout(true, time_left, 3), time_left);
+        assert_eq!(attempt_timeout(false, time_left, 3), time_left / 2);
+        assert_eq!(attempt_timeout(false, time_left, 1), time_left);
     }
 }

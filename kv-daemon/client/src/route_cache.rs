@@ -10,11 +10,11 @@ use carp::{Epoch, Member, MemberId, Moved, Router, ShardMap};
 
 use crate::url::ServerUrl;
 
-/// If no server could send a newer shard map, how long to wait before asking for it again.
+/// How long to wait before asking for the shard map again, after no server could send it.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// While slots move, the map changes many times a second. This is the minimum interval between
-/// background fetches. In between, redirects correct single slots.
+/// While slots (groups of keys) move between clusters, the map changes many times a second. This is
+/// the minimum interval between background fetches. In between, redirects correct single slots.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Servers that can all answer a request: those the client was given, or those of one cluster.
@@ -37,7 +37,7 @@ impl Servers {
     }
 
     /// Whether these are the servers at `urls`.
-    pub(super) fn match_urls(&self, urls: &[String]) -> bool {
+    pub(super) fn have_urls(&self, urls: &[String]) -> bool {
         Servers::from_urls(urls).is_some_and(|other| other.list == self.list)
     }
 
@@ -61,8 +61,8 @@ pub(super) struct Route {
     /// Never empty.
     pub(super) servers: Arc<Servers>,
     /// The value for the `Carp-Epoch` header. `None` if the client does not know the servers of the
-    /// key's owner. The header is then left out, which makes the receiving server forward the
-    /// request to the owner.
+    /// key's owner. The header is then left out, so the receiving server forwards the request to
+    /// the owner.
     pub(super) epoch: Option<Epoch>,
 }
 
@@ -98,7 +98,7 @@ struct Cached {
     all_servers: Option<Arc<Servers>>,
     /// Set when the client has no map, but an answer carries an epoch, which shows that a map
     /// exists now.
-    map_was_created: bool,
+    has_seen_map_epoch: bool,
 }
 
 impl RouteCache {
@@ -115,17 +115,18 @@ impl RouteCache {
 
     pub(super) fn freshness(&self) -> Freshness {
         let cached = self.read();
-        let is_paused = cached.failed_at.is_some_and(|failed| failed.elapsed() < RETRY_PAUSE);
+        let has_failed_recently =
+            cached.failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_PAUSE);
         match (&cached.fetched_at, &cached.router) {
             (None, _) => Freshness::Unknown,
-            (Some(_), _) if is_paused => Freshness::Fresh,
-            (Some(_), None) if cached.map_was_created => Freshness::Stale,
+            (Some(_), _) if has_failed_recently => Freshness::Fresh,
+            (Some(_), None) if cached.has_seen_map_epoch => Freshness::Stale,
             (Some(_), None) => Freshness::Fresh,
-            (Some(fetched), Some(router)) => {
+            (Some(fetched_at), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
                 let age_max =
                     if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
-                match age_max <= fetched.elapsed() {
+                match age_max <= fetched_at.elapsed() {
                     true => Freshness::Stale,
                     false => Freshness::Fresh,
                 }
@@ -146,26 +147,26 @@ impl RouteCache {
     /// Routes a request about this key to the owner's servers. If there is no map, or the owner has
     /// no usable URL, routes it to the configured servers, which forward it.
     pub(super) fn route(&self, key: &[u8]) -> Route {
-        let by_forwarding = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
+        let via_given_servers = || Route { servers: Arc::clone(&self.given_servers), epoch: None };
         {
             let cached = self.read();
-            let Some(router) = &cached.router else { return by_forwarding() };
+            let Some(router) = &cached.router else { return via_given_servers() };
             let target = router.route(key);
             if let Some(servers) = cached.clusters.get(target.owner) {
                 return Route { servers: Arc::clone(servers), epoch: Some(target.epoch) };
             }
         }
         let mut cached = self.write();
-        let Some(router) = &cached.router else { return by_forwarding() };
+        let Some(router) = &cached.router else { return via_given_servers() };
         let target = router.route(key);
-        let Some(servers) = Servers::from_urls(target.urls) else { return by_forwarding() };
+        let Some(servers) = Servers::from_urls(target.urls) else { return via_given_servers() };
         let (owner, epoch, servers) = (target.owner.clone(), Some(target.epoch), Arc::new(servers));
         cached.clusters.insert(owner, Arc::clone(&servers));
         Route { servers, epoch }
     }
 
     /// Records the shard map epoch from the `Carp-Epoch` header of an answer.
-    pub(super) fn on_epoch(&self, epoch: Epoch) {
+    pub(super) fn note_server_epoch(&self, epoch: Epoch) {
         // The epoch is nearly always the known one. Then a read lock is enough.
         let is_new = match &self.read().router {
             Some(router) => router.shard_map().epoch() < epoch && !router.needs_refresh(),
@@ -174,20 +175,20 @@ impl RouteCache {
         if is_new {
             let mut cached = self.write();
             match &mut cached.router {
-                Some(router) => router.on_epoch(epoch),
-                None => cached.map_was_created = true,
+                Some(router) => router.note_server_epoch(epoch),
+                None => cached.has_seen_map_epoch = true,
             }
         }
     }
 
-    /// Corrects the owner of one slot (a group of keys that hash alike) from a redirect. Returns
-    /// false if the redirect is not newer than what the client knows.
+    /// Corrects the owner of one slot from a redirect. Returns false if the redirect is not newer
+    /// than what the client knows.
     pub(super) fn on_redirect(&self, moved: &Moved) -> bool {
         let mut cached = self.write();
         let Some(router) = &mut cached.router else { return false };
         let is_new = router.on_redirect(moved);
         // Drop the owner's cached servers if the redirect lists different URLs.
-        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.match_urls(&moved.urls))
+        if is_new && cached.clusters.get(&moved.owner).is_some_and(|it| !it.have_urls(&moved.urls))
         {
             cached.clusters.remove(&moved.owner);
         }
@@ -206,7 +207,7 @@ impl RouteCache {
     pub(super) fn update(&self, map: ShardMap) -> Result<(), carp::ShardMapError> {
         let mut cached = self.write();
         cached.fetched_at = Some(Instant::now());
-        cached.map_was_created = false;
+        cached.has_seen_map_epoch = false;
         cached.failed_at = None;
         let (all_servers, members) = (self.merge_servers(&map), map.members().to_vec());
         let is_new = match &mut cached.router {
@@ -220,7 +221,7 @@ impl RouteCache {
             // Keep the server lists that have not changed, because they remember which server to
             // try first.
             cached.clusters.retain(|id, servers| {
-                members.iter().any(|member| member.id == *id && servers.match_urls(&member.urls))
+                members.iter().any(|member| member.id == *id && servers.have_urls(&member.urls))
             });
             if cached.all_servers.as_ref().is_none_or(|old| old.list != all_servers.list) {
                 cached.all_servers = Some(Arc::new(all_servers));
@@ -256,7 +257,7 @@ impl RouteCache {
     /// Whether a server has sent a map, or has named the epoch of one.
     pub(super) fn knows_of_map(&self) -> bool {
         let cached = self.read();
-        cached.router.is_some() || cached.map_was_created
+        cached.router.is_some() || cached.has_seen_map_epoch
     }
 
     /// Whether an answer has carried an epoch that is newer than the client's map.
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_map_keeps_the_server_that_answered_last() {
+    fn a_newer_map_keeps_preferring_the_server_that_answered_last() {
         let mut only = member("a", 1);
         only.urls.push("http://127.0.0.1:2".to_owned());
         let (routes, mut map) = (routes(), ShardMap::new("kv", only).unwrap());
@@ -329,7 +330,7 @@ mod tests {
         );
         routes.on_no_map();
         assert_eq!(routes.freshness(), Freshness::Fresh);
-        routes.on_epoch(Epoch(1));
+        routes.note_server_epoch(Epoch(1));
         assert_eq!(routes.freshness(), Freshness::Stale);
     }
 
@@ -374,7 +375,7 @@ mod tests {
         let servers = routes.all_servers();
         let asked: Vec<&str> = servers.list().iter().map(ServerUrl::authority).collect();
         assert_eq!(asked, ["127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:2"]);
-        routes.on_epoch(Epoch(2));
+        routes.note_server_epoch(Epoch(2));
         routes.on_fetch_failed();
         assert_eq!(freshness_after_pause(&routes), Freshness::Fresh, "the next fetch must wait");
     }
@@ -385,7 +386,7 @@ mod tests {
         routes.update(map()).unwrap();
         let mut newer = map();
         newer.apply_plan(&newer.plan(Change::Add(member("c", 3))).unwrap()).unwrap();
-        routes.on_epoch(Epoch(2));
+        routes.note_server_epoch(Epoch(2));
         assert_eq!(freshness_after_pause(&routes), Freshness::Stale);
         routes.update(newer).unwrap();
         assert_eq!(freshness_after_pause(&routes), Freshness::Fresh);

@@ -1,5 +1,6 @@
-//! Changes the shard map, and reports the progress of slot moves. Any node of any member accepts
-//! these requests; the servers decide whether a change is possible.
+//! Changes the shard map, and reports the progress of moving slots (groups of keys) between
+//! clusters. A member of the map is a whole cluster. Any node of any member accepts these requests;
+//! the servers decide whether a change is possible.
 
 use bytes::Bytes;
 use carp::{Change, Member, MemberId, ShardMap};
@@ -30,7 +31,8 @@ pub enum MapChange {
     Resume,
     /// Cancels the planned moves: each slot stays with its current owner.
     Cancel,
-    /// Sets how many bytes each cluster may send in a second; 0 for no limit.
+    /// Sets how many bytes per second each cluster is allowed to send while it copies slots; 0 for
+    /// no limit.
     Limit(u64),
 }
 
@@ -116,7 +118,7 @@ impl Client {
         server: &ServerUrl,
         map: &ShardMap,
     ) -> Result<InstalledMap, Error> {
-        parse_json(&self.write_at(server, put_map(map)).await?)
+        parse_json(&self.write_to_server(server, put_map(map)).await?)
     }
 }
 

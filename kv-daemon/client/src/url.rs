@@ -46,14 +46,15 @@ impl FromStr for ServerUrl {
     /// Accepts `http://host:port`, `http://host` (port 80), `host:port`, and the same forms with
     /// `https://` (default port 443), each with or without a slash at the end.
     fn from_str(text: &str) -> Result<ServerUrl, String> {
-        let wrong = || format!("`{text}` is not a server URL; use the form http://127.0.0.1:8001");
+        let invalid_url =
+            || format!("`{text}` is not a server URL; use the form http://127.0.0.1:8001");
         let uses_tls = text.starts_with("https://");
         let after_scheme = text.strip_prefix("http://").or(text.strip_prefix("https://"));
         let rest = after_scheme.unwrap_or(text);
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let visible = rest.bytes().all(|byte| byte.is_ascii_graphic());
-        if rest.is_empty() || !visible || rest.contains(['/', '?', '#', '@', '\\', '"']) {
-            return Err(wrong());
+        let is_visible_ascii = rest.bytes().all(|byte| byte.is_ascii_graphic());
+        if rest.is_empty() || !is_visible_ascii || rest.contains(['/', '?', '#', '@', '\\', '"']) {
+            return Err(invalid_url());
         }
         // `[::1]:8001`: a colon inside the brackets does not start the port.
         let host_end = rest.rfind(']').map_or(0, |at| at + 1);
@@ -61,12 +62,12 @@ impl FromStr for ServerUrl {
             Some((host, port)) => {
                 let has_host = 0 < host_end || !host.is_empty();
                 let port = port.parse::<u16>().ok().filter(|port| has_host && *port != 0);
-                port.ok_or_else(wrong)?;
+                port.ok_or_else(invalid_url)?;
                 rest.to_owned()
             }
             None if uses_tls => format!("{rest}:443"),
             None if after_scheme.is_some() => format!("{rest}:80"),
-            None => return Err(wrong()),
+            None => return Err(invalid_url()),
         };
         Ok(ServerUrl { authority, uses_tls })
     }
@@ -80,14 +81,14 @@ pub fn key_path(key: &[u8]) -> String {
     path
 }
 
-/// The path of the member with this name or node id.
+/// The path of the cluster member (a node) with this name or node id.
 pub(super) fn member_path(member: &str) -> String {
     let mut path = "/cluster/nodes/".to_owned();
     encode(&mut path, member.as_bytes(), b"-._~");
     path
 }
 
-/// The path of a member of the shard map.
+/// The path of a member of the shard map, which is a whole cluster.
 pub(super) fn map_member_path(member: &str) -> String {
     let mut path = "/carp/members/".to_owned();
     encode(&mut path, member.as_bytes(), b"-._~");

@@ -32,8 +32,8 @@ impl Shell {
         if let Some(arguments) = line.strip_prefix("kv ") {
             line = format!("{} {arguments}", env!("CARGO_BIN_EXE_kvstore-client"));
         }
-        for (wanted, free) in &self.ports {
-            line = line.replace(&wanted.to_string(), &free.to_string());
+        for (original, free) in &self.ports {
+            line = line.replace(&original.to_string(), &free.to_string());
         }
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(&self.dir);
@@ -49,14 +49,14 @@ impl Shell {
 
     /// Repeats a command until it succeeds and its output contains `expected`.
     fn expect(&self, line: &str, expected: &str) {
-        let give_up = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let Output { status, stdout, stderr } = self.command(line).output().unwrap();
             let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
             if status.success() && out.contains(expected) {
                 return;
             }
-            assert!(Instant::now() < give_up, "{line}: {status}\n{out}\n{err}");
+            assert!(Instant::now() < deadline, "{line}: {status}\n{out}\n{err}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }

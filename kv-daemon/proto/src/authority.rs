@@ -5,10 +5,10 @@
 //! refuses a call unless the value is `host:port`.
 //!
 //! Each byte of the value becomes an `X`, so frames keep their lengths. Header compression (HPACK,
-//! RFC 7541) still works. It relies on a table of recent headers, of which client and server each
-//! keep a copy. The overwritten header takes no more space in the server's table than the original
-//! does in the client's. So the server evicts no entry earlier than the client does, and the
-//! client's table indexes stay valid.
+//! RFC 7541) still works. HPACK relies on a table of recent headers; client and server each keep a
+//! copy of that table. The overwritten header takes no more space in the server's table than the
+//! original does in the client's. So the server evicts no entry earlier than the client does, and
+//! the client's table indexes stay valid.
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
@@ -26,12 +26,12 @@ const HUFFMAN_X: u8 = 0xfc;
 
 /// Overwrites `:authority` on one connection. Must see every byte, starting with the first.
 #[derive(Debug)]
-pub struct AuthorityEraser {
+pub struct AuthorityHeaderRewriter {
     /// How many of the next bytes to pass through unchanged.
-    to_skip: usize,
+    bytes_to_skip: usize,
     /// How many bytes of HPACK-encoded headers are left in this frame, after the bytes in
-    /// `to_skip`.
-    header_bytes: usize,
+    /// `bytes_to_skip`.
+    hpack_bytes_left: usize,
     expected: Expected,
     /// The part of the next 9-byte frame header that has arrived so far.
     head: Vec<u8>,
@@ -42,47 +42,48 @@ pub struct AuthorityEraser {
 enum Expected {
     Header,
     RestOfIndex { has_value: bool },
-    Length(Text),
-    RestOfLength { text: Text, length: usize, shift: u32 },
-    Bytes { text: Text, left: usize },
+    Length(HpackString),
+    RestOfLength { text: HpackString, length: usize, shift: u32 },
+    Bytes { text: HpackString, left: usize },
 }
 
 /// The string that is being parsed: a header's name or its value.
 #[derive(Clone, Copy, Debug)]
-enum Text {
+enum HpackString {
     Name { is_authority: bool },
     Value { replacement: Option<u8> },
 }
 
-impl Default for AuthorityEraser {
-    fn default() -> AuthorityEraser {
-        AuthorityEraser {
-            to_skip: PREFACE_BYTES,
-            header_bytes: 0,
+impl Default for AuthorityHeaderRewriter {
+    fn default() -> AuthorityHeaderRewriter {
+        AuthorityHeaderRewriter {
+            bytes_to_skip: PREFACE_BYTES,
+            hpack_bytes_left: 0,
             expected: Expected::Header,
             head: Vec::new(),
         }
     }
 }
 
-impl AuthorityEraser {
+impl AuthorityHeaderRewriter {
     /// Overwrites, in place, any `:authority` value in the next bytes of the connection.
-    pub fn erase(&mut self, mut bytes: &mut [u8]) {
+    pub fn rewrite(&mut self, mut bytes: &mut [u8]) {
         loop {
-            let skipped = self.to_skip.min(bytes.len());
-            self.to_skip -= skipped;
+            let skipped = self.bytes_to_skip.min(bytes.len());
+            self.bytes_to_skip -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
-            if self.header_bytes == 0 {
+            if self.hpack_bytes_left == 0 {
                 self.read_head(*byte);
             } else {
-                self.header_bytes -= 1;
+                self.hpack_bytes_left -= 1;
                 self.expected = self.expected.after(byte);
             }
-            if let Expected::Bytes { text: Text::Value { replacement: None }, left } = self.expected
+            if let Expected::Bytes { text: HpackString::Value { replacement: None }, left } =
+                self.expected
             {
-                self.to_skip = left.min(self.header_bytes);
-                (self.header_bytes, self.expected) =
-                    (self.header_bytes - self.to_skip, Expected::Header);
+                self.bytes_to_skip = left.min(self.hpack_bytes_left);
+                (self.hpack_bytes_left, self.expected) =
+                    (self.hpack_bytes_left - self.bytes_to_skip, Expected::Header);
             }
             bytes = rest;
         }
@@ -97,12 +98,12 @@ impl AuthorityEraser {
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
         // Skip padded frames and CONTINUATION frames: gRPC clients use no padding, and send
         // `:authority` in the first frame of a call.
-        self.to_skip = match (kind, flags & (PADDED | PRIORITY)) {
+        self.bytes_to_skip = match (kind, flags & (PADDED | PRIORITY)) {
             (HEADERS, 0) => 0,
             (HEADERS, PRIORITY) => PRIORITY_BYTES.min(length),
             _ => length,
         };
-        (self.header_bytes, self.expected) = (length - self.to_skip, Expected::Header);
+        (self.hpack_bytes_left, self.expected) = (length - self.bytes_to_skip, Expected::Header);
     }
 }
 
@@ -122,7 +123,7 @@ impl Expected {
                 match *byte & mask {
                     index if index == mask => Expected::RestOfIndex { has_value },
                     _ if !has_value => Expected::Header,
-                    0 => Expected::Length(Text::Name { is_authority: false }),
+                    0 => Expected::Length(HpackString::Name { is_authority: false }),
                     index => Expected::value(index == NAME_INDEX),
                 }
             }
@@ -132,9 +133,11 @@ impl Expected {
             // In the first byte of a length, the high bit means that the text is Huffman-coded.
             Expected::Length(mut text) => {
                 match &mut text {
-                    Text::Name { is_authority } => *is_authority = usize::from(*byte) == NAME.len(),
-                    Text::Value { replacement: Some(x) } if has_high_bit => *x = HUFFMAN_X,
-                    Text::Value { .. } => {}
+                    HpackString::Name { is_authority } => {
+                        *is_authority = usize::from(*byte) == NAME.len()
+                    }
+                    HpackString::Value { replacement: Some(x) } if has_high_bit => *x = HUFFMAN_X,
+                    HpackString::Value { .. } => {}
                 }
                 match low_bits {
                     0x7f => Expected::RestOfLength { text, length: low_bits, shift: 0 },
@@ -150,10 +153,10 @@ impl Expected {
             }
             Expected::Bytes { mut text, left } => {
                 match &mut text {
-                    Text::Name { is_authority } => {
+                    HpackString::Name { is_authority } => {
                         *is_authority = *is_authority && NAME[NAME.len() - left] == *byte;
                     }
-                    Text::Value { replacement } => *byte = replacement.unwrap_or(*byte),
+                    HpackString::Value { replacement } => *byte = replacement.unwrap_or(*byte),
                 }
                 Expected::bytes(text, left - 1)
             }
@@ -161,13 +164,13 @@ impl Expected {
     }
 
     fn value(is_authority: bool) -> Expected {
-        Expected::Length(Text::Value { replacement: is_authority.then_some(b'X') })
+        Expected::Length(HpackString::Value { replacement: is_authority.then_some(b'X') })
     }
 
-    fn bytes(text: Text, left: usize) -> Expected {
+    fn bytes(text: HpackString, left: usize) -> Expected {
         match (text, left) {
-            (Text::Name { is_authority }, 0) => Expected::value(is_authority),
-            (Text::Value { .. }, 0) => Expected::Header,
+            (HpackString::Name { is_authority }, 0) => Expected::value(is_authority),
+            (HpackString::Value { .. }, 0) => Expected::Header,
             _ => Expected::Bytes { text, left },
         }
     }
@@ -201,8 +204,9 @@ mod tests {
             .concat()
         };
         for size in [1, 2, 7, 1000] {
-            let (mut bytes, mut eraser) = (connection(b"a/b", b"ab"), AuthorityEraser::default());
-            bytes.chunks_mut(size).for_each(|piece| eraser.erase(piece));
+            let (mut bytes, mut rewriter) =
+                (connection(b"a/b", b"ab"), AuthorityHeaderRewriter::default());
+            bytes.chunks_mut(size).for_each(|piece| rewriter.rewrite(piece));
             assert_eq!(bytes, connection(b"XXX", &[HUFFMAN_X; 2]));
         }
     }

@@ -19,10 +19,11 @@ use crate::status::{Code, Status};
 
 const FRAME_HEAD_BYTES: usize = 5;
 
-/// The maximum number of compares and operations in a transaction, including those of nested
-/// transactions.
+/// The maximum number of compares (conditions) and operations in a transaction, including those of
+/// nested transactions.
 pub const OPERATIONS_MAX: usize = 20_000;
-/// The maximum number of objects, arrays and commas in a JSON request. Each put needs four.
+/// The maximum number of objects, arrays and commas in a JSON request. Each put operation contains
+/// four of them.
 const JSON_PARTS_MAX: usize = 4 * OPERATIONS_MAX;
 
 /// A request or a response.

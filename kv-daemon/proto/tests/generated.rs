@@ -3,7 +3,7 @@
 use std::{env, fs};
 
 #[test]
-fn the_types_are_those_of_the_description() {
+fn the_generated_code_matches_the_proto_file() {
     let out = tempfile::tempdir().unwrap();
     let description = protox::compile(["etcd.proto"], ["."]).unwrap();
     let mut json = pbjson_build::Builder::new();

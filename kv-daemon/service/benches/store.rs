@@ -130,10 +130,10 @@ fn key(number: u64) -> [u8; 16] {
     // give a million different keys.
     const STRIDE: u64 = 618_033_989;
     let mut key = *b"key:000000000000";
-    let mut left = number % KEYS * STRIDE % KEYS;
+    let mut remaining = number % KEYS * STRIDE % KEYS;
     for digit in key.iter_mut().rev().take(12) {
-        *digit = b'0' + (left % 10) as u8;
-        left /= 10;
+        *digit = b'0' + (remaining % 10) as u8;
+        remaining /= 10;
     }
     key
 }

@@ -56,7 +56,8 @@ pub struct BackupInfo {
     pub keys: u64,
     /// The total size of all keys and values, in bytes.
     pub bytes: u64,
-    /// Index and term of the last log entry that the backup includes, or of a later entry.
+    /// Index and term of the last log entry that the backup includes, or of a later entry. The log
+    /// of a restored cluster begins after this entry.
     pub last: (u64, u64),
 }
 
@@ -99,15 +100,16 @@ impl BackupInfo {
     }
 }
 
-/// Writes a backup, piece by piece.
+/// Writes a backup, one piece (chunk of bytes) at a time.
 pub struct BackupEncoder {
     snapshot: SnapshotEncoder,
     digest: XxHash64,
     position: u64,
-    next: Next,
+    next: NextPart,
 }
 
-enum Next {
+/// The part of the file that the encoder writes next.
+enum NextPart {
     Info(Box<BackupInfo>),
     Snapshot,
     End,
@@ -121,7 +123,7 @@ impl BackupEncoder {
             snapshot: SnapshotEncoder::new(store.without_history()),
             digest: XxHash64::with_seed(0),
             position: 0,
-            next: Next::Info(Box::new(info)),
+            next: NextPart::Info(Box::new(info)),
         }
     }
 
@@ -131,29 +133,29 @@ impl BackupEncoder {
     pub fn next_piece(&mut self) -> Option<Bytes> {
         let mut out = Vec::new();
         match &self.next {
-            Next::Info(info) => {
+            NextPart::Info(info) => {
                 let json = serde_json::to_vec(info).expect("numbers and strings can be encoded");
                 out.put_slice(MAGIC);
                 self.put_block(&mut out, &json);
-                self.next = Next::Snapshot;
+                self.next = NextPart::Snapshot;
             }
-            Next::Snapshot => {
+            NextPart::Snapshot => {
                 let piece = self.snapshot.next_piece().unwrap_or_default();
                 self.digest.write(&piece);
                 if piece.is_empty() {
-                    self.next = Next::End;
+                    self.next = NextPart::End;
                 }
                 self.put_block(&mut out, &piece);
             }
-            Next::End => {
+            NextPart::End => {
                 let mut content = self.digest.finish().to_le_bytes().to_vec();
                 // `etcdctl snapshot save` only keeps a file whose length is 32 modulo 512.
                 let length = self.position + 8 + content.len() as u64;
                 content.resize(content.len() + (32u64.wrapping_sub(length) % 512) as usize, 0);
                 self.put_block(&mut out, &content);
-                self.next = Next::Nothing;
+                self.next = NextPart::Nothing;
             }
-            Next::Nothing => return None,
+            NextPart::Nothing => return None,
         }
         self.position += out.len() as u64;
         Some(out.into())
@@ -197,21 +199,22 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
     restored.map(|()| (info, store))
 }
 
-/// Reads a backup, and passes each block of the snapshot to `take`.
+/// Reads a backup, and passes each block of the snapshot to `on_block`.
 fn read(
     file: impl Read,
-    mut take: impl FnMut(Bytes) -> Result<(), String>,
+    mut on_block: impl FnMut(Bytes) -> Result<(), String>,
 ) -> Result<VerifiedBackup, BackupError> {
     let mut reader = Reader { file, position: 0 };
     if reader.take(MAGIC.len())? != MAGIC[..] {
         return Err(BackupError { position: 0, what: "this is not a kv backup".to_owned() });
     }
     let (position, json) = reader.block()?;
-    let at = |what| BackupError { position, what };
-    let info: BackupInfo = serde_json::from_slice(&json).map_err(|why| at(why.to_string()))?;
+    let error_here = |what| BackupError { position, what };
+    let info: BackupInfo =
+        serde_json::from_slice(&json).map_err(|why| error_here(why.to_string()))?;
     if info.format != FORMAT {
         let what = format!("it has format {}; this program needs format {FORMAT}", info.format);
-        return Err(at(what));
+        return Err(error_here(what));
     }
     let mut digest = XxHash64::with_seed(0);
     loop {
@@ -220,7 +223,7 @@ fn read(
             break;
         }
         digest.write(&piece);
-        take(piece).map_err(|what| BackupError { position, what })?;
+        on_block(piece).map_err(|what| BackupError { position, what })?;
     }
     let (position, expected) = reader.block()?;
     if !expected.starts_with(&digest.finish().to_le_bytes()) {

@@ -10,7 +10,7 @@
 //! encoded, and no value is copied when it is decoded. Integers are little-endian and of fixed
 //! width. The order of variants and fields in [`crate::request`] is part of the format.
 //!
-//! Decoding returns [`Malformed`] for bytes that are not a valid message and never panics. It
+//! Decoding returns [`Malformed`] for bytes that are not a valid message and never panics. Decoding
 //! allocates at most 64 MiB at a time (`HEAD_BYTES_MAX`). The transport limits the size of the
 //! whole message.
 
@@ -180,13 +180,13 @@ fn decode<T: DeserializeOwned>(
     Ok(message)
 }
 
-/// bincode allocates as much memory as a length field claims before it checks that the bytes exist,
-/// up to a limit that must be a constant. Short messages get a lower limit, so that a corrupt
-/// length wastes little memory.
+/// Decodes the head. bincode allocates as much memory as a length field claims before it checks
+/// that the bytes exist. Its only safeguard is a size limit, which must be a constant. Short
+/// messages get a lower limit, so that a corrupt length wastes little memory.
 fn decode_head<T: DeserializeOwned>(head: &[u8]) -> Result<(T, usize), DecodeError> {
-    const SHORT: usize = 1 << 20;
-    match head.len() <= SHORT {
-        true => bincode::serde::decode_from_slice(head, FORMAT.with_limit::<SHORT>()),
+    const SHORT_BYTES_MAX: usize = 1 << 20;
+    match head.len() <= SHORT_BYTES_MAX {
+        true => bincode::serde::decode_from_slice(head, FORMAT.with_limit::<SHORT_BYTES_MAX>()),
         false => bincode::serde::decode_from_slice(head, FORMAT),
     }
 }

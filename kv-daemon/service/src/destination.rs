@@ -36,8 +36,9 @@ pub(crate) struct Arrival {
     pub client_epoch: Option<u64>,
     /// Whether another node has forwarded the request.
     pub is_forwarded: bool,
-    /// Whether the request has already waited long enough for a normal slot handover to finish.
-    pub has_waited: bool,
+    /// Whether the request has already waited as long as it normally takes to hand over a slot
+    /// (group of keys) from one cluster to another.
+    pub is_move_wait_over: bool,
 }
 
 /// Decides where to serve a request.
@@ -61,20 +62,20 @@ pub(crate) fn destination(
             None => return Destination::ThisCluster,
         },
     };
-    let is_moving = match ownership.state_of(key) {
+    let is_moving = match ownership.state_of_key(key) {
         SlotState::Frozen if request.is_write() => true,
         SlotState::Serving | SlotState::Exporting | SlotState::Frozen => {
             return Destination::ThisCluster;
         }
         // This cluster has copied the slot, but does not serve it yet. Wait before forwarding: the
-        // source may have released the slot already, and would send the request back. But do not
-        // wait for long: the source may have cancelled the move instead, and this cluster may be
-        // slow to learn that.
-        SlotState::Ready => !arrival.has_waited,
+        // source (the slot's previous owner) might have released the slot already, and would send
+        // the request back. But do not wait for long: the source may have cancelled the move
+        // instead, and this cluster may be slow to learn that.
+        SlotState::Ready => !arrival.is_move_wait_over,
         // This node thinks that the slot is still being copied. If the request was forwarded here,
         // the sender knows that the source has released the slot, so this node is merely lagging
         // and should wait.
-        SlotState::Importing => arrival.is_forwarded && !arrival.has_waited,
+        SlotState::Importing => arrival.is_forwarded && !arrival.is_move_wait_over,
         SlotState::Released | SlotState::Dropping | SlotState::Elsewhere => false,
     };
     let Some(moved) = ownership.redirect(key).filter(|_| !is_moving) else {
@@ -102,19 +103,19 @@ fn key_of_transaction(
         return Err(Reason::Invalid { why: why.to_owned() });
     }
     let keys = command.routing_keys();
-    let first_in = |is_wanted: fn(SlotState) -> bool| {
-        let key = keys.iter().find(|key| is_wanted(ownership.state_of(key)));
+    let first_key_where = |is_wanted: fn(SlotState) -> bool| {
+        let key = keys.iter().find(|key| is_wanted(ownership.state_of_key(key)));
         key.map(|key| Bytes::copy_from_slice(key))
     };
     let access = if command.only_reads() { Access::Read } else { Access::Write };
     match check_ownership(ownership, &keys, access) {
         Ok(()) => Ok(None),
-        Err(WrongCluster::Frozen) => Ok(first_in(|state| state == SlotState::Frozen)),
-        Err(WrongCluster::Elsewhere) => Ok(first_in(|state| !state.is_served())),
-        // This may be a retry of a transaction that ran before some of its keys moved away. In that
-        // case the owner of the first key has the stored answer.
+        Err(WrongCluster::Frozen) => Ok(first_key_where(|state| state == SlotState::Frozen)),
+        Err(WrongCluster::Elsewhere) => Ok(first_key_where(|state| !state.is_served())),
+        // This might be a retry of a transaction that ran before some of its keys moved away. In
+        // that case the owner of the first key has the stored answer.
         Err(WrongCluster::SeveralClusters(_)) if has_retry_key && access == Access::Write => {
-            Ok(first_in(|_| true))
+            Ok(first_key_where(|_| true))
         }
         Err(WrongCluster::SeveralClusters(owners)) => Err(Reason::SeveralClusters { owners }),
     }

@@ -1,17 +1,20 @@
-//! The binary format of forwarded requests (left) and their answers (right). Each line gives a
-//! field's offset, name, type and size in bytes. `crc` covers all bytes after it.
+//! The binary format in which a node forwards a request to another node, and gets the answer. Each
+//! request and each answer is one frame. A request has these fields:
 //!
-//! ```text
-//! request   0  len u32 4  number of bytes after `crc`   answer   0  len u32 4
-//!           4  crc u32 4  CRC-32 of the same                   4  crc u32 4
-//!           8  cluster u64 8                                   8  id  u64 8
-//!          16  from    u64 8                                  16  result
-//!          24  to      u64 8
-//!          32  id      u64 8   the answer has the same id
-//!          40  time_left_ms u32 4   counted from the arrival of the request
-//!          44  hops    u8  1   how often the request was forwarded, this time included
-//!          45  request
-//! ```
+//! | offset | field | type | meaning |
+//! |---|---|---|---|
+//! | 0 | `len` | u32 | the number of bytes after `crc` |
+//! | 4 | `crc` | u32 | the CRC-32 of the bytes after `crc` |
+//! | 8 | `cluster` | u64 | the id of the cluster |
+//! | 16 | `from` | u64 | the id of the sending node |
+//! | 24 | `to` | u64 | the id of the receiving node |
+//! | 32 | `id` | u64 | identifies the request; the answer has the same id |
+//! | 40 | `time_left_ms` | u32 | the time from the request's arrival to its deadline |
+//! | 44 | `hops` | u8 | how often the request was forwarded, including this time |
+//! | 45 | `request` | bytes | the encoded request |
+//!
+//! An answer begins with `len` and `crc` too. They are followed by `id` at offset 8, and by the
+//! encoded result at offset 16.
 //!
 //! Integers are little-endian. [`crate::codec`] encodes the request and the result.
 
@@ -24,13 +27,14 @@ use raft_core::types::{ClusterId, NodeId};
 
 use crate::codec::Parts;
 
+/// The fields `len` and `crc`.
 const PREFIX_BYTES: usize = 8;
 /// The fields from `cluster` to `hops`.
 const REQUEST_HEAD_BYTES: usize = 37;
 
 /// Appends the frame of a request.
-pub fn put_request(
-    chunk: &mut BytesMut,
+pub fn append_request_frame(
+    buffer: &mut BytesMut,
     link: PeerLink,
     id: u64,
     time_left: Duration,
@@ -38,14 +42,14 @@ pub fn put_request(
     request: &Parts,
 ) {
     let mut head = [0; REQUEST_HEAD_BYTES];
-    let mut at = &mut head[..];
-    at.put_u64_le(link.cluster.0);
-    at.put_u64_le(link.from.0);
-    at.put_u64_le(link.to.0);
-    at.put_u64_le(id);
-    at.put_u32_le(u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX));
-    at.put_u8(hops);
-    put_frame(chunk, &head, request);
+    let mut out = &mut head[..];
+    out.put_u64_le(link.cluster.0);
+    out.put_u64_le(link.from.0);
+    out.put_u64_le(link.to.0);
+    out.put_u64_le(id);
+    out.put_u32_le(u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX));
+    out.put_u8(hops);
+    append_frame(buffer, &head, request);
 }
 
 /// A request that a peer has forwarded to this node.
@@ -80,8 +84,8 @@ pub fn read_request(mut frame: Bytes) -> Result<ForwardedRequest, String> {
 }
 
 /// Appends the frame of the answer to the request with this id.
-pub fn put_answer(chunk: &mut BytesMut, id: u64, result: &Parts) {
-    put_frame(chunk, &id.to_le_bytes(), result);
+pub fn append_answer_frame(buffer: &mut BytesMut, id: u64, result: &Parts) {
+    append_frame(buffer, &id.to_le_bytes(), result);
 }
 
 /// Decodes the frame of an answer into the id of its request and the encoded result.
@@ -93,18 +97,18 @@ pub fn read_answer(mut frame: Bytes) -> Result<(u64, Bytes), String> {
     Ok((id, frame))
 }
 
-fn put_frame(chunk: &mut BytesMut, head: &[u8], encoded: &Parts) {
+fn append_frame(buffer: &mut BytesMut, head: &[u8], encoded: &Parts) {
     let len = head.len() + encoded.len();
     let mut crc = crc32fast::Hasher::new();
     crc.update(head);
     crc.update(&encoded.head);
     crc.update(&encoded.values);
-    chunk.reserve(PREFIX_BYTES + len);
-    chunk.put_u32_le(u32::try_from(len).expect("values are far below 4 GiB"));
-    chunk.put_u32_le(crc.finalize());
-    chunk.put_slice(head);
-    chunk.put_slice(&encoded.head);
-    chunk.put_slice(&encoded.values);
+    buffer.reserve(PREFIX_BYTES + len);
+    buffer.put_u32_le(u32::try_from(len).expect("values are far below 4 GiB"));
+    buffer.put_u32_le(crc.finalize());
+    buffer.put_slice(head);
+    buffer.put_slice(&encoded.head);
+    buffer.put_slice(&encoded.values);
 }
 
 /// Takes one frame from the front of the buffer and returns it without `len` and `crc`. Returns
@@ -146,16 +150,16 @@ mod tests {
     }
 
     fn request_frame() -> BytesMut {
-        let mut chunk = BytesMut::new();
+        let mut buffer = BytesMut::new();
         let parts = encode_request(&put(b"value"));
-        put_request(&mut chunk, link(), 7, Duration::from_secs(3600), 2, &parts);
-        chunk
+        append_request_frame(&mut buffer, link(), 7, Duration::from_secs(3600), 2, &parts);
+        buffer
     }
 
     #[test]
     fn requests_and_answers_survive_encoding_and_decoding() {
-        let mut chunk = request_frame();
-        let frame = take_frame(&mut chunk).expect("well formed").expect("whole");
+        let mut buffer = request_frame();
+        let frame = take_frame(&mut buffer).expect("well formed").expect("whole");
         let request = read_request(frame).expect("well formed");
         assert_eq!((request.link, request.id, request.hops), (link(), 7, 2));
         assert_eq!(request.time_left, Duration::from_secs(3600));
@@ -163,9 +167,9 @@ mod tests {
         assert_eq!(request, Ok(put(b"value")));
 
         let result = Ok(Answer::Put { revision: 9, created: true, version: 1 });
-        let mut chunk = BytesMut::new();
-        put_answer(&mut chunk, 7, &encode_result(&result));
-        let frame = take_frame(&mut chunk).expect("well formed").expect("whole");
+        let mut buffer = BytesMut::new();
+        append_answer_frame(&mut buffer, 7, &encode_result(&result));
+        let frame = take_frame(&mut buffer).expect("well formed").expect("whole");
         let (id, bytes) = read_answer(frame).expect("well formed");
         assert_eq!((id, decode_result(&bytes)), (7, Ok(result)));
     }

@@ -62,24 +62,25 @@ impl KeyRange {
     /// The longest prefix that all keys of the range have.
     pub fn common_prefix(&self) -> &[u8] {
         let KeyRange { start, end } = self;
-        let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-        // Special case: in a range such as `a1..a2`, the end is the successor of the prefix `a1`,
-        // so all keys share that longer prefix.
-        let ends_after_prefix = match end.get(common) {
+        let common_len = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+        // Special case: the bounds of the range `a1..a2` share only `a`. But `a2` is the first key
+        // after all keys that begin with `a1`, so all keys of the range share the longer prefix
+        // `a1`.
+        let ends_after_prefix = match end.get(common_len) {
             None => end.is_empty(),
             Some(last) => {
-                let next = start.get(common).and_then(|byte| byte.checked_add(1));
-                end.len() == common + 1 && next == Some(*last)
+                let next = start.get(common_len).and_then(|byte| byte.checked_add(1));
+                end.len() == common_len + 1 && next == Some(*last)
             }
         };
         if !ends_after_prefix {
-            return &start[..common];
+            return &start[..common_len];
         }
-        let prefix_len = if end.is_empty() { 0 } else { common + 1 };
+        let prefix_len = if end.is_empty() { 0 } else { common_len + 1 };
         // If `start` continues with 0xff bytes, all keys of the range share those bytes too,
         // because no byte is larger.
-        let highest = start[prefix_len..].iter().take_while(|byte| **byte == 0xff).count();
-        &start[..prefix_len + highest]
+        let leading_ff_count = start[prefix_len..].iter().take_while(|byte| **byte == 0xff).count();
+        &start[..prefix_len + leading_ff_count]
     }
 }
 
@@ -94,16 +95,16 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_has_a_range() {
+    fn a_prefix_converts_to_a_range_and_back() {
         for (prefix, start, end) in [
             (&b"app/"[..], &b"app/"[..], &b"app0"[..]),
             (b"a\xff\xff", b"a\xff\xff", b"b"),
             (b"\xff", b"\xff", b""),
             (b"", b"", b""),
         ] {
-            let found = KeyRange::with_prefix(prefix);
-            assert_eq!(found, range(start, end));
-            assert_eq!(found.common_prefix(), prefix);
+            let prefix_range = KeyRange::with_prefix(prefix);
+            assert_eq!(prefix_range, range(start, end));
+            assert_eq!(prefix_range.common_prefix(), prefix);
         }
         assert_eq!(range(b"a1", b"a2").common_prefix(), b"a1");
         assert_eq!(range(b"a1", b"a3").common_prefix(), b"a");

@@ -9,13 +9,13 @@
 //!
 //! - Several clusters can share a shard map. The store then knows which keys this cluster owns
 //!   ([`store::ownership`]), and `destination` finds the owner of every other key. [`sharding`]
-//!   keeps the map up to date and moves slots between the clusters.
+//!   keeps the map up to date and moves slots (groups of keys) between the clusters.
 //! - The store remembers its last changes, and a [`watch::Watch`] follows them.
 //! - [`upkeep`] proposes maintenance commands, such as ending expired leases.
 //! - A full store refuses writes that need more memory ([`quota`]).
 //! - [`backup`] defines the file format of backups.
 //!
-//! The simulator runs this crate just as the server does. To stay deterministic, it uses no
+//! The simulator runs this crate just as the server does. To stay deterministic, the crate uses no
 //! sockets, clocks, threads or hashed maps; the time is passed in as [`raft_core::types::Time`].
 
 pub mod backup;

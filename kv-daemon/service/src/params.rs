@@ -40,7 +40,8 @@ pub struct BadParam(pub String);
 /// returns an error that names a leftover parameter, so that a misspelt condition is never ignored.
 #[derive(Debug, Default)]
 pub struct Params<'a> {
-    left: Vec<Param<'a>>,
+    /// The parameters that have not been taken yet.
+    remaining: Vec<Param<'a>>,
 }
 
 /// A name and its value, decoded.
@@ -50,12 +51,12 @@ impl<'a> Params<'a> {
     /// Whether no parameters are left. Most requests have none.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.left.is_empty()
+        self.remaining.is_empty()
     }
 
     /// Splits and decodes a query, as for HTML forms: `+` is a space, `%2B` is a plus.
     pub fn parse(query: &'a str) -> Result<Params<'a>, BadParam> {
-        let mut left: Vec<Param<'a>> = Vec::new();
+        let mut remaining: Vec<Param<'a>> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let decoded = |text: &'a str| {
@@ -64,27 +65,27 @@ impl<'a> Params<'a> {
                 })
             };
             let (name, value) = (decoded(name)?, decoded(value)?);
-            if left.iter().any(|(other, _)| *other == name) {
+            if remaining.iter().any(|(other, _)| *other == name) {
                 return Err(BadParam(format!(
                     "`{}` is given twice",
                     String::from_utf8_lossy(&name)
                 )));
             }
-            if left.len() == PARAMS_MAX {
+            if remaining.len() == PARAMS_MAX {
                 return Err(BadParam(format!("there are more than {PARAMS_MAX} parameters")));
             }
-            left.push((name, value));
+            remaining.push((name, value));
         }
-        Ok(Params { left })
+        Ok(Params { remaining })
     }
 
     /// Removes a parameter and returns its value as bytes, if the parameter is present.
     pub fn take(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
-        if self.left.is_empty() {
+        if self.remaining.is_empty() {
             return None;
         }
-        let at = self.left.iter().position(|(other, _)| other.as_ref() == name.as_bytes())?;
-        Some(self.left.swap_remove(at).1)
+        let at = self.remaining.iter().position(|(other, _)| other.as_ref() == name.as_bytes())?;
+        Some(self.remaining.swap_remove(at).1)
     }
 
     /// Removes a parameter and returns its value as text, if the parameter is present.
@@ -120,7 +121,7 @@ impl<'a> Params<'a> {
 
     /// Refuses the parameters that the handler has not taken.
     pub fn finish(self) -> Result<(), BadParam> {
-        match self.left.first() {
+        match self.remaining.first() {
             None => Ok(()),
             Some((name, _)) => {
                 let name = String::from_utf8_lossy(name);

@@ -32,24 +32,26 @@ impl Store {
     /// Whether these operations add more bytes than they free. Bytes freed by range deletes are not
     /// counted.
     fn would_grow(&self, operations: &[Operation]) -> bool {
-        let (mut added, mut freed) = (0, 0);
+        let (mut added_bytes, mut freed_bytes) = (0, 0);
         // Count the freed bytes of a key only once, even if several operations touch the key.
-        let mut seen = BTreeSet::new();
-        let mut free = |key: &Bytes| if seen.insert(key.clone()) { self.bytes_of(key) } else { 0 };
+        let mut freed_keys = BTreeSet::new();
+        let mut bytes_freed_by =
+            |key: &Bytes| if freed_keys.insert(key.clone()) { self.bytes_of(key) } else { 0 };
         for operation in operations {
             match operation {
                 Operation::Put { key, value } | Operation::Rewrite { key, value: Some(value) } => {
-                    added += KEY_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
-                    freed += free(key);
+                    added_bytes += KEY_OVERHEAD_BYTES + (key.len() + value.len()) as u64;
+                    freed_bytes += bytes_freed_by(key);
                 }
-                Operation::Delete(Keys::One(key)) => freed += free(key),
+                Operation::Delete(Keys::One(key)) => freed_bytes += bytes_freed_by(key),
                 Operation::Transaction(inner) if self.may_grow(inner) => return true,
                 _ => {}
             }
         }
-        freed < added
+        freed_bytes < added_bytes
     }
 
+    /// Whether either branch of the transaction adds more bytes than it frees.
     fn may_grow(&self, command: &Command) -> bool {
         self.would_grow(&command.then) || self.would_grow(&command.otherwise)
     }
@@ -64,20 +66,22 @@ pub fn written_bytes(request: &Request) -> u64 {
     }
 }
 
-/// Whether a write may make the store use more memory. Such a write is refused once the store has
+/// Whether a write might make the store use more memory. Such a write is refused once the store has
 /// reached its quota.
-pub fn needs_room(request: &Request, store: &SharedStore) -> bool {
-    // A retry of an applied write only gets the stored answer, so it needs no memory.
+pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
+    // If the store has kept an answer for this retry key (idempotency key), the write was applied
+    // before. It is not applied again, so it needs no memory.
     if request.retry_key().is_some_and(|key| store.with(|store| store.answers.contains(key))) {
         return false;
     }
-    let put =
+    let put_operation =
         |key: &Bytes, value: &Bytes| Operation::Put { key: key.clone(), value: value.clone() };
     match request {
-        Request::Put { key, value, .. } => store.with(|store| store.would_grow(&[put(key, value)])),
-        Request::Transaction { command, only_reads: false, .. } => {
-            Command::decode(command).is_ok_and(|it| store.with(|store| store.may_grow(&it)))
+        Request::Put { key, value, .. } => {
+            store.with(|store| store.would_grow(&[put_operation(key, value)]))
         }
+        Request::Transaction { command, only_reads: false, .. } => Command::decode(command)
+            .is_ok_and(|command| store.with(|store| store.may_grow(&command))),
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => true,
         Request::Get { .. }
         | Request::List { .. }

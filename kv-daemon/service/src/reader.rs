@@ -66,6 +66,7 @@ impl<'a> Reader<'a> {
             let bits = u64::from(byte & 0x7f);
             value |= bits << shift;
             if byte & 0x80 == 0 {
+                // Refuse an encoding that is not the shortest, or a value of more than 64 bits.
                 if (byte == 0 && shift != 0) || bits << shift >> shift != bits {
                     break;
                 }

@@ -74,7 +74,7 @@ pub enum Request {
     Lease {
         /// What to do.
         action: LeaseAction,
-        /// Selects the cluster, if several clusters share a shard map. It can be any key owned by
+        /// Selects the cluster, if several clusters share a shard map. This can be any key owned by
         /// the cluster that holds the lease.
         key: Option<Bytes>,
         /// See [`Condition::retry_key`].
@@ -178,8 +178,8 @@ pub enum ReadLevel {
     /// section 6.4).
     #[default]
     Linearizable,
-    /// The read sees the state of this node, which may lag behind the leader's. With `max_stale` it
-    /// fails if this node has not heard from the leader for longer than that.
+    /// The read sees the state of this node, which may lag behind the leader's. With `max_stale`,
+    /// the read fails if this node has not heard from the leader for longer than that.
     Stale {
         /// The longest time since the last contact with the leader.
         max_stale: Option<Duration>,
@@ -193,8 +193,8 @@ pub struct Condition {
     pub if_match: Option<RevisionMatch>,
     /// `If-None-Match`, `?cas=0`: the key does not exist or its `mod_revision` is not among these.
     pub if_none_match: Option<RevisionMatch>,
-    /// `Idempotency-Key`: 1 to [`RETRY_KEY_BYTES_MAX`] bytes. A write that comes again with the
-    /// same key is not carried out again, and gets the same answer.
+    /// `Idempotency-Key`: 1 to [`RETRY_KEY_BYTES_MAX`] bytes. A write that is repeated with the
+    /// same retry key is not carried out again, and gets the same answer.
     pub retry_key: Option<Bytes>,
 }
 
@@ -394,18 +394,18 @@ pub enum OperationResult {
     /// Keys were listed.
     Listed(Box<Listed>),
     /// The expiry of a key was set.
-    Expires {
+    ExpirySet {
         /// Whether the key exists.
         found: bool,
     },
-    /// A nested transaction. Its results follow it in the same flat list. The list is flat because
-    /// decoding nested lists is recursive, so a malformed message from another node could overflow
-    /// the stack.
+    /// A nested transaction. The results of its operations follow this entry in the same flat list.
+    /// The list is flat because decoding nested lists is recursive, so a malformed message from
+    /// another node could overflow the stack.
     Transaction {
         /// Whether all its compares held.
         succeeded: bool,
         /// How many of the following results belong to the nested transaction, at any depth.
-        results: u32,
+        result_count: u32,
     },
 }
 
@@ -423,9 +423,9 @@ pub struct Listed {
     pub next: Option<Bytes>,
     /// The store's revision.
     pub revision: u64,
-    /// Identifies the slots that the page covers ([`carp::Ownership::slots_digest`]), so that the
-    /// pages of several clusters can be combined while slots move. It is 0 without a shard map, in
-    /// a transaction, and for an older revision.
+    /// Identifies the slots (groups of keys) that the page covers
+    /// ([`carp::Ownership::slots_digest`]), so that the pages of several clusters can be combined
+    /// while slots move. It is 0 without a shard map, in a transaction, and for an older revision.
     pub slots_digest: u64,
 }
 
@@ -502,8 +502,9 @@ pub enum Reason {
     },
     /// Another write was carried out with the same retry key.
     RetryKeyReused,
-    /// The write has a retry key, but the store has no room to keep its answer.
-    TooManyAnswers,
+    /// The write has a retry key, so the store would have to keep the answer for retries, but it
+    /// has no room for more answers.
+    TooManyRetryKeys,
     /// The request was forwarded too many times, because nodes disagreed about who leads, or
     /// clusters about who owns the key.
     TooManyHops,
@@ -511,7 +512,8 @@ pub enum Reason {
     ShuttingDown,
     /// This node has not formed or joined a cluster yet.
     Forming,
-    /// This node is reading its log or a snapshot, and cannot serve the request yet.
+    /// This node is restoring its state from its log or a snapshot, and cannot serve the request
+    /// yet.
     Restoring,
     /// The request breaks a rule of the store, or another node sent something that this version
     /// cannot read.
@@ -522,8 +524,8 @@ pub enum Reason {
     /// The ranges of a transaction cover too many keys for one atomic step, or a lease would get
     /// too many keys.
     TooManyKeys,
-    /// The key belongs to another cluster. Sent to clients that keep their own shard map, so that
-    /// they can correct it.
+    /// The key belongs to another cluster. This reason is sent to clients that keep their own shard
+    /// map, so that they can correct that map.
     Moved(#[serde(with = "crate::codec::moved_as_json")] Box<Moved>),
     /// The keys of the request belong to more than one cluster.
     SeveralClusters {
@@ -553,9 +555,9 @@ pub enum Reason {
         /// The reason, as a sentence for the client.
         why: String,
     },
-    /// This node has lost its disk and started a cluster of its own, but another cluster expects it
-    /// as a member.
-    ExpectedElsewhere {
+    /// This node has lost its disk and started a cluster of its own, but another cluster still
+    /// lists this node as a member.
+    MemberOfOtherCluster {
         /// The id of the other cluster.
         cluster: String,
     },
@@ -582,7 +584,7 @@ impl Reason {
 }
 
 impl Request {
-    /// Whether the request may change the store.
+    /// Whether the request can change the store.
     pub fn is_write(&self) -> bool {
         if let Request::Shard(request) = self {
             return matches!(**request, ShardRequest::Export(..));
@@ -611,7 +613,7 @@ impl Request {
     }
 
     /// Whether this is a read that only the leader can answer.
-    pub(crate) fn needs_leader(&self) -> bool {
+    pub(crate) fn is_leader_only_read(&self) -> bool {
         matches!(
             self,
             Request::Lease { action: LeaseAction::Renew { .. } | LeaseAction::Show { .. }, .. }
@@ -673,31 +675,31 @@ impl Request {
     /// that states the violated rule. [`Call`](crate::call::Call) also checks a transaction's
     /// command, and the size of values (a per-node limit).
     pub fn validate(&self) -> Result<(), &'static str> {
-        let valid = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
+        let require = |holds: bool, rule| if holds { Ok(()) } else { Err(rule) };
         if let Some(retry_key) = self.retry_key() {
             let length = 1..=RETRY_KEY_BYTES_MAX;
-            valid(length.contains(&retry_key.len()), "a retry key must be 1 to 128 bytes long")?;
+            require(length.contains(&retry_key.len()), "a retry key must be 1 to 128 bytes long")?;
         }
         if let Some(key) = self.key() {
-            valid(!key.is_empty(), "a key must not be empty")?;
-            valid(key.len() <= KEY_BYTES_MAX, "a key is at most 4096 bytes long")?;
+            require(!key.is_empty(), "a key must not be empty")?;
+            require(key.len() <= KEY_BYTES_MAX, "a key is at most 4096 bytes long")?;
         }
         match self {
             Request::Get { .. } | Request::Put { .. } | Request::Delete { .. } => Ok(()),
             Request::Lease { action, .. } => match action {
                 LeaseAction::Grant { ttl_ms, .. } => {
                     let rule = "a time to live must be 1 second to 10 years";
-                    valid(TTL_MS_RANGE.contains(ttl_ms), rule)
+                    require(TTL_MS_RANGE.contains(ttl_ms), rule)
                 }
                 LeaseAction::Revoke { id }
                 | LeaseAction::Renew { id }
-                | LeaseAction::Show { id } => valid(*id != 0, "a lease id must not be 0"),
+                | LeaseAction::Show { id } => require(*id != 0, "a lease id must not be 0"),
                 LeaseAction::List { .. } => Ok(()),
             },
             Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { text, .. } => {
-                valid(text.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
+                require(text.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")
             }
         }
     }

@@ -14,11 +14,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         ("m", 60_000_000_000),
         ("h", 3_600_000_000_000),
     ];
-    let wrong =
+    let invalid =
         || format!("`{text}` is not a duration; write a number and a unit, like 75ms or 5s");
-    let (number, unit) = split(text).ok_or_else(wrong)?;
-    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-    scale(number, *nanos).map(Duration::from_nanos).ok_or_else(wrong)
+    let (number, unit) = split(text).ok_or_else(invalid)?;
+    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+    scale(number, *nanos).map(Duration::from_nanos).ok_or_else(invalid)
 }
 
 /// Parses a size such as `4096`, `512B`, `64KiB` or `1.5GiB`. The units `kB`, `MB` and `GB` are
@@ -35,14 +35,14 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         ("MiB", 1 << 20),
         ("GiB", 1 << 30),
     ];
-    let wrong = || {
+    let invalid = || {
         format!(
             "`{text}` is not a size; write a number of bytes, or a number and a unit, like 64MiB"
         )
     };
-    let (number, unit) = split(text).ok_or_else(wrong)?;
-    let (_, bytes) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(wrong)?;
-    scale(number, *bytes).ok_or_else(wrong)
+    let (number, unit) = split(text).ok_or_else(invalid)?;
+    let (_, bytes) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+    scale(number, *bytes).ok_or_else(invalid)
 }
 
 /// Formats a size exactly, in the largest unit that needs no fraction: `64MiB`, `1000B`.

@@ -1,10 +1,11 @@
 //! Maintenance commands that the leader proposes on its own: ending expired leases, compacting the
 //! history, forgetting the answers saved for retried writes, cancelling moves whose slots have been
-//! frozen for too long, and dropping the keys of slots that have moved away.
+//! frozen (closed to writes) for too long, and dropping the keys of slots that have moved away. A
+//! slot is a group of keys that moves between clusters as a unit.
 //!
 //! The store has no clock and does only what the log says. So the leader notices that something is
 //! due, and proposes a command that names exactly which leases to end, or what to forget. Expiry
-//! times exist only in the leader's memory (`LeaderMemory`). A new leader restarts all timers, so
+//! times exist only in the leader's memory (`LeaderTimers`). A new leader restarts all timers, so
 //! leases and answers may live longer than requested, but never shorter.
 //!
 //! Several nodes may believe that they are the leader. Even then, a renewed lease does not end
@@ -14,9 +15,9 @@
 //!   starts its timer after the renewal.
 //! - A leader does not renew a lease for which it has proposed an `End` command. The `End` commands
 //!   of earlier leaders either precede this leader's first log entry or are lost.
-//! - An `End` command is ignored unless its log entry has the term in which the lease expired.
-//!   This is needed because, between the expiry and the proposal, the leader may have lost and
-//!   regained its leadership.
+//! - An `End` command carries the term in which the leader saw the lease expire, and is ignored if
+//!   it was appended in another term. Between the expiry and the proposal, the leader may have lost
+//!   and regained its leadership.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,7 +28,7 @@ use raft_core::types::{Index, Term, Time};
 
 use crate::request::LeaseInfo;
 use crate::store::Store;
-use crate::store::answers::encode_forget;
+use crate::store::answers::encode_forget_answers;
 use crate::store::command::encode_compact;
 use crate::store::leases::LeaseCommand;
 use crate::store::moves::MoveCommand;
@@ -39,7 +40,7 @@ pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 /// How long slots may be frozen (closed to writes) before their move is cancelled. Writes to the
 /// slots wait that long if the destination fails in the last steps of a move. With a shorter time,
 /// no move could finish between clusters with slow disks or a slow network.
-pub const FROZEN_MAX: Duration = Duration::from_secs(1);
+pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of changes that one compaction drops, unless a single transaction has more.
 /// Dropping them takes about a millisecond. The next call of `Upkeep::due` compacts further.
@@ -71,26 +72,27 @@ pub struct Upkeep {
     pub history_bytes_max: u64,
     /// How long answers are kept for retries.
     pub answers_kept_for: Duration,
-    /// How long slots may be frozen; see [`FROZEN_MAX`].
-    pub frozen_max: Duration,
+    /// How long slots may be frozen; see [`FREEZE_TIMEOUT`].
+    pub freeze_timeout: Duration,
 }
 
 /// The leader's timers for leases and saved answers. They are not replicated.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderMemory {
+pub(crate) struct LeaderTimers {
     /// The term in which the other fields were filled.
     term: Term,
-    /// The number of the newest lease for which `expired_leases` has started a timer. The store
-    /// numbers leases in order of creation; a number is not the id that clients see.
+    /// The number of the newest lease for which `expired_leases` has started a timer. A lease
+    /// number is internal: the store assigns numbers in order of creation. Clients see only lease
+    /// ids.
     last_timed_lease: u64,
     /// When each lease ends, by its number.
     ends: BTreeMap<u64, Time>,
     /// The entries of `ends`, ordered by time.
-    by_time: BTreeSet<(Time, u64)>,
+    ends_by_time: BTreeSet<(Time, u64)>,
     /// For each lease whose `End` command was proposed: the time of the proposal, by lease number.
     proposed: BTreeMap<u64, Time>,
     /// Samples of the applied index, each with the time it was taken, oldest first.
-    applied: VecDeque<(Time, Index)>,
+    applied_samples: VecDeque<(Time, Index)>,
     /// The moves whose slots are frozen, and when this leader first saw them frozen.
     frozen_since: BTreeMap<MoveId, Time>,
 }
@@ -105,47 +107,48 @@ impl Upkeep {
         term: Term,
         applied: Index,
     ) -> Vec<Bytes> {
-        let compact_to = store.compaction_due(self.history_bytes_max, CHANGES_PER_COMPACTION);
-        let mut memory = store.leader_memory();
-        memory.begin_term(term);
+        let compact_to =
+            store.due_compaction_revision(self.history_bytes_max, CHANGES_PER_COMPACTION);
+        let mut timers = store.leader_timers();
+        timers.begin_term(term);
         let view = store.view();
         // Read the clock after the store, so that no lease's timer starts before its grant.
         let now = clock();
-        let (ended, oldest_answer) = (memory.expired_leases(&view, now), view.answers.oldest());
-        let overdue = memory.overdue_moves(&view, now, self.frozen_max);
+        let (expired, oldest_answer) = (timers.expired_leases(&view, now), view.answers.oldest());
+        let overdue = timers.overdue_moves(&view, now, self.freeze_timeout);
         let mut due = Vec::from_iter(overdue.map(|id| MoveCommand::Cancel(id.clone()).encode()));
         due.extend(compact_to.map(encode_compact));
-        if !ended.is_empty() {
-            due.push(LeaseCommand::End { term, numbers: ended }.encode());
+        if !expired.is_empty() {
+            due.push(LeaseCommand::End { term, numbers: expired }.encode());
         }
-        let forget_below = memory.sample_applied(now, applied, self.answers_kept_for);
+        let forget_below = timers.sample_applied(now, applied, self.answers_kept_for);
         let is_due = |below: &Index| oldest_answer.is_some_and(|oldest| oldest < *below);
-        due.extend(forget_below.filter(is_due).map(encode_forget));
+        due.extend(forget_below.filter(is_due).map(encode_forget_answers));
         due.extend(view.has_keys_to_drop().then(|| MoveCommand::Drop.encode()));
         due
     }
 }
 
-impl LeaderMemory {
+impl LeaderTimers {
     /// Resets all state if `term` is a new term.
     pub fn begin_term(&mut self, term: Term) {
         if self.term < term {
-            *self = LeaderMemory { term, ..LeaderMemory::default() };
+            *self = LeaderTimers { term, ..LeaderTimers::default() };
         }
     }
 
-    /// The moves whose slots have been frozen for `frozen_max`.
+    /// The moves whose slots have been frozen for `freeze_timeout`.
     fn overdue_moves(
         &mut self,
         store: &Store,
         now: Time,
-        frozen_max: Duration,
+        freeze_timeout: Duration,
     ) -> impl Iterator<Item = &MoveId> + use<'_> {
         let exports = store.ownership().into_iter().flat_map(|ownership| ownership.open_exports());
         let frozen = exports.filter(|(_, export)| export.state == ExportState::Frozen);
         let since = |id: &MoveId| self.frozen_since.get(id).copied().unwrap_or(now);
         self.frozen_since = frozen.map(|(id, _)| (id.clone(), since(&id))).collect();
-        let overdue = self.frozen_since.iter().filter(move |(_, it)| **it + frozen_max <= now);
+        let overdue = self.frozen_since.iter().filter(move |(_, it)| **it + freeze_timeout <= now);
         overdue.map(|(id, _)| id)
     }
 
@@ -159,33 +162,35 @@ impl LeaderMemory {
         // the timers of vanished leases once they pile up.
         if 2 * store.leases.len() + TIMERS_PER_CALL < self.ends.len() {
             self.ends.retain(|number, _| store.leases.get(*number).is_some());
-            self.by_time.retain(|(_, number)| store.leases.get(*number).is_some());
+            self.ends_by_time.retain(|(_, number)| store.leases.get(*number).is_some());
         }
-        let (mut ended, mut keys) = (Vec::new(), 0);
-        while let Some(&(end, number)) = self.by_time.first()
+        let (mut expired, mut keys) = (Vec::new(), 0);
+        while let Some(&(end, number)) = self.ends_by_time.first()
             && end <= now
-            && ended.len() < LEASES_PER_END
+            && expired.len() < LEASES_PER_END
             && keys < KEYS_PER_END
         {
-            self.by_time.pop_first();
+            self.ends_by_time.pop_first();
             self.ends.remove(&number);
             if let Some(lease) = store.leases.get(number) {
                 self.proposed.insert(number, now);
-                ended.push(number);
+                expired.push(number);
                 keys += lease.key_count;
             }
         }
-        // A proposal may have failed: repeat it.
+        // An earlier `End` command may have been lost, so propose it again after `END_TIMEOUT`.
         self.proposed.retain(|number, _| store.leases.get(*number).is_some());
         for (number, proposed) in &mut self.proposed {
-            if *proposed + END_TIMEOUT <= now && ended.len() < LEASES_PER_END && keys < KEYS_PER_END
+            if *proposed + END_TIMEOUT <= now
+                && expired.len() < LEASES_PER_END
+                && keys < KEYS_PER_END
             {
                 *proposed = now;
-                ended.push(*number);
+                expired.push(*number);
                 keys += store.leases.get(*number).map_or(0, |lease| lease.key_count);
             }
         }
-        ended
+        expired
     }
 
     /// Sets when a lease ends. The end never moves to an earlier time, because a thread that was
@@ -193,25 +198,25 @@ impl LeaderMemory {
     fn set_end(&mut self, number: u64, end: Time) {
         let end = self.ends.get(&number).map_or(end, |before| end.max(*before));
         if let Some(before) = self.ends.insert(number, end) {
-            self.by_time.remove(&(before, number));
+            self.ends_by_time.remove(&(before, number));
         }
-        self.by_time.insert((end, number));
+        self.ends_by_time.insert((end, number));
     }
 
     /// Samples the applied index from time to time. Removes the samples that are at least
     /// `kept_for` old, and returns the index in the newest removed sample.
     fn sample_applied(&mut self, now: Time, applied: Index, kept_for: Duration) -> Option<Index> {
-        let last = self.applied.back().map(|(noted, _)| *noted);
+        let last = self.applied_samples.back().map(|(sampled_at, _)| *sampled_at);
         if last.is_none_or(|last| last + kept_for / SAMPLES_PER_PERIOD <= now) {
-            self.applied.push_back((now, applied));
+            self.applied_samples.push_back((now, applied));
         }
-        let is_old = |(noted, _): &(Time, Index)| *noted + kept_for <= now;
-        let old = self.applied.iter().take_while(|it| is_old(it)).count();
-        self.applied.drain(..old).next_back().map(|(_, index)| index)
+        let is_old = |(sampled_at, _): &(Time, Index)| *sampled_at + kept_for <= now;
+        let old = self.applied_samples.iter().take_while(|it| is_old(it)).count();
+        self.applied_samples.drain(..old).next_back().map(|(_, index)| index)
     }
 
     /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
-    /// lease does not exist, or if its end was proposed.
+    /// lease does not exist, or if an `End` command for it has been proposed.
     pub fn lease(&mut self, store: &Store, id: u64, now: Time, renew: bool) -> Option<LeaseInfo> {
         let info = store.lease(id)?;
         let number = store.leases.number_of(id)?;
@@ -237,16 +242,16 @@ mod tests {
     /// Each write gives the key a new lease. The timers of the old leases must not pile up.
     #[test]
     fn a_key_that_is_written_many_times_takes_no_more_memory() {
-        let (mut store, mut memory) = (Store::default(), LeaderMemory::default());
+        let (mut store, mut timers) = (Store::default(), LeaderTimers::default());
         let key = Bytes::from_static(b"k");
         let put = Operation::Put { key: key.clone(), value: Bytes::new() };
         let expire = Operation::Expire { key, expiry: Expiry::After { ttl_ms: 1 << 40 } };
         let write = Command { then: vec![put, expire], ..Command::default() }.encode();
         for _ in 0..3 * TIMERS_PER_CALL {
             store.apply(&write);
-            memory.expired_leases(&store, Time(0));
+            timers.expired_leases(&store, Time(0));
         }
-        assert_eq!(memory.ends.len(), memory.by_time.len());
-        assert!(memory.ends.len() <= TIMERS_PER_CALL + 2, "{}", memory.ends.len());
+        assert_eq!(timers.ends.len(), timers.ends_by_time.len());
+        assert!(timers.ends.len() <= TIMERS_PER_CALL + 2, "{}", timers.ends.len());
     }
 }

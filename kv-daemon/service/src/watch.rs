@@ -6,9 +6,9 @@
 //! are never skipped silently. A position is valid on every node of the cluster, so a client can
 //! continue on another node.
 //!
-//! If the watched keys are in one slot and the slot moves, the watch ends in this cluster, and the
-//! client resumes it in the other cluster from its last position. A watch of several slots returns
-//! the changes that happen in this cluster.
+//! If the watched keys are in one slot (a group of keys) and the slot moves to another cluster, the
+//! watch ends in this cluster, and the client resumes it in the other cluster from its last
+//! position. A watch of several slots returns the changes that happen in this cluster.
 
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
@@ -20,8 +20,8 @@ use crate::store::{Compacted, Store};
 /// How many changes one `Watch::read` looks at. This takes about 20 us, during which writes wait.
 const CHANGES_PER_READ: usize = 1000;
 
-/// The maximum total size of the keys and new values that one read returns, unless a single event is
-/// larger. The previous values of the keys do not count.
+/// The maximum total size of the keys and new values that one read returns, unless a single event
+/// is larger. The previous values of the keys do not count.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// A watched range of keys, and how far the client has read the changes to these keys.
@@ -42,7 +42,7 @@ pub enum Interruption {
 }
 
 impl Watch {
-    /// A watch that begins with the event `next`, or with the first event after that id.
+    /// A watch that begins with the first event whose id is `next` or later.
     pub fn from(range: KeyRange, next: EventId) -> Watch {
         Watch { range, next }
     }
@@ -75,6 +75,7 @@ impl Watch {
 
     /// Like [`read`](Watch::read), but reads from a view (a clone) of the store.
     pub fn read_view(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
+        // A range has a routing key if all its keys are in one slot. Only then do moves matter.
         let Some((key, ownership)) = routing_key(&self.range).zip(store.ownership()) else {
             return self.read_changes(store);
         };

@@ -1,5 +1,6 @@
 //! The command-line client `kv`. It is implemented in the crate `kv-cli`.
 
 fn main() -> std::process::ExitCode {
-    kv_daemon::program::command_line(8001)
+    const DEFAULT_PORT: u16 = 8001;
+    kv_daemon::program::command_line(DEFAULT_PORT)
 }

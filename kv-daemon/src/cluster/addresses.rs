@@ -1,8 +1,8 @@
 //! Keeps the addresses of the members up to date. A node that was started with a new address tells
 //! the cluster. If several members have moved and do not find each other any more, each sends a
 //! hello request ("who are you?") to every address it knows, including the addresses in `--peers`
-//! and `--join`. The answers also tell a new member if it was removed from the cluster before it
-//! had received any data.
+//! and `--join`. The answers also list the members. From them, a node can learn that it was removed
+//! before it received any log entries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::node::{KvNode, Serving};
 /// How often this node announces its new address, or searches for members.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a leader, this node starts to search for members.
-const SEARCH_AFTER: Duration = Duration::from_secs(3);
+const SEARCH_DELAY: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops. `known` holds the addresses from `--peers` and `--join`.
@@ -37,7 +37,7 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
         if has_leader {
             leader_seen_at = Instant::now();
             serving.set_listed_as_member(true);
-        } else if SEARCH_AFTER <= leader_seen_at.elapsed() {
+        } else if SEARCH_DELAY <= leader_seen_at.elapsed() {
             let listed_address = search(serving, &known, node.tls.nodes.as_deref()).await;
             if listed_address.is_some_and(|it| canonical(&it) != canonical(&node.me.address)) {
                 new_address = Some(node.me.address.clone());
@@ -46,8 +46,8 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
         if let Some(address) = &new_address {
             let member = status.core.membership.member(node.me.node_id);
             // A new member may not have received the log entry that adds it yet, so it may be
-            // missing from its own membership. In that case it stops announcing once it knows a
-            // leader.
+            // missing from its own membership. Such a member stops announcing its address as soon
+            // as it knows a leader.
             if member.map_or(has_leader, |member| member.address == *address) {
                 log::info!("the cluster has recorded this node's new address, {address}");
                 new_address = None;
@@ -62,10 +62,10 @@ pub async fn run(node: Arc<KvNode>, known: Vec<PeerSpec>, mut new_address: Optio
 /// leader has moved too.
 async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address: &str) {
     let (status, id) = (serving.handle.status(), node.me.node_id);
-    if status.leads() {
+    if status.is_leader() {
         let member = Member { name: node.me.name.clone(), address: address.to_owned() };
         let deadline = Some(std::time::Instant::now() + ANSWER_TIMEOUT);
-        // If it fails, `run` tries again.
+        // If the change fails, `run` tries again.
         let change = MembershipChange::Update { id, member };
         let _ = serving.handle.change_membership(change, deadline).await;
         return;
@@ -74,11 +74,11 @@ async fn announce(node: &KvNode, serving: &Serving, known: &[PeerSpec], address:
     let body = serde_json::json!({ "address": address }).to_string();
     let members = status.core.membership.members().filter(|(other, _)| *other != id);
     let members = members.map(|(_, member)| &member.address);
-    for asked in known.iter().map(|spec| &spec.address).chain(members) {
+    for member_address in known.iter().map(|spec| &spec.address).chain(members) {
         let body = body.clone().into();
         let (tls, headers) = (node.tls.nodes.as_deref(), HeaderMap::new());
         let answer = discovery::send_request(
-            asked,
+            member_address,
             tls,
             Method::PATCH,
             &path,

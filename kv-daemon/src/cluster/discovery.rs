@@ -39,22 +39,22 @@ pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
 
 /// Asks the peers until it is clear which cluster this node will belong to: a new cluster, the
 /// peers' cluster, or its former cluster, whose members contact it through `endpoints`. The caller
-/// must persist this decision. `votes` says whether the node wants to become a voter of an existing
-/// cluster. `now` must be the clock that the [`Bootstrap`] was created with.
+/// must persist this decision. `wants_to_vote` says whether the node wants to become a voter of an
+/// existing cluster. `now` must be the clock that the [`Bootstrap`] was created with.
 pub async fn run(
     bootstrap: SharedBootstrap,
     endpoints: &Endpoints,
-    votes: bool,
+    wants_to_vote: bool,
     tls: Option<Arc<ClientTls>>,
     now: impl Fn() -> Time,
 ) -> BootstrapDecision {
     let lock = || bootstrap.lock().expect("no code panics while it holds this lock");
-    let (answers, mut answered) = mpsc::channel(64);
-    let (refusals, mut refused) = mpsc::channel(1);
+    let (answers, mut answer_receiver) = mpsc::channel(64);
+    let (refusals, mut refusal_receiver) = mpsc::channel(1);
     let mut former_peer = endpoints.former_peer();
     former_peer.mark_changed();
-    let mut ask_at = Instant::now();
-    let mut next_warning = Instant::now() + FIRST_WARNING_AFTER;
+    let mut next_admission_at = Instant::now();
+    let mut next_warning_at = Instant::now() + FIRST_WARNING_AFTER;
     loop {
         let (requests, deadline, decision, member, me) = {
             let mut bootstrap = lock();
@@ -65,9 +65,9 @@ pub async fn run(
         };
         match &decision {
             // While the nodes start, waiting is normal, so warn only after a delay.
-            BootstrapDecision::Wait(reason) if next_warning <= Instant::now() => {
+            BootstrapDecision::Wait(reason) if next_warning_at <= Instant::now() => {
                 warn!("not forming yet: {reason}");
-                next_warning = Instant::now() + WARNING_INTERVAL;
+                next_warning_at = Instant::now() + WARNING_INTERVAL;
             }
             BootstrapDecision::Wait(_) => {}
             BootstrapDecision::Form(formation) => {
@@ -80,11 +80,11 @@ pub async fn run(
                 return decision;
             }
         }
-        if let Some(member) = member.filter(|_| ask_at <= Instant::now()) {
-            ask_at = Instant::now() + ADMISSION_INTERVAL;
+        if let Some(member) = member.filter(|_| next_admission_at <= Instant::now()) {
+            next_admission_at = Instant::now() + ADMISSION_INTERVAL;
             let (refusals, tls) = (refusals.clone(), tls.clone());
             tokio::spawn(async move {
-                let asked = request_admission(&member, &me, votes, tls.as_deref()).await;
+                let asked = request_admission(&member, &me, wants_to_vote, tls.as_deref()).await;
                 if let Err(why) = asked {
                     // If the channel is full, it already holds an unread refusal.
                     let _ = refusals.try_send(why);
@@ -95,15 +95,16 @@ pub async fn run(
             let (answers, tls) = (answers.clone(), tls.clone());
             tokio::spawn(async move {
                 let hello = hello(&request.address, tls.as_deref()).await;
-                // Fails if the cluster was formed in the meantime.
+                // Sending fails if `run` has returned in the meantime. The answer is then not
+                // needed.
                 let _ = answers.send((request.id, hello)).await;
             });
         }
         let wait = Duration::from_nanos(deadline.0.saturating_sub(now().0));
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            Some((id, answer)) = answered.recv() => lock().handle_answer(now(), id, answer),
-            Some(why) = refused.recv() => lock().record_refusal(now(), why),
+            Some((id, answer)) = answer_receiver.recv() => lock().handle_answer(now(), id, answer),
+            Some(why) = refusal_receiver.recv() => lock().record_refusal(now(), why),
             Ok(()) = former_peer.changed() => {
                 let member = former_peer.borrow_and_update().clone();
                 member.into_iter().for_each(|member| lock().record_caller(now(), member));
@@ -116,12 +117,13 @@ pub async fn run(
 async fn request_admission(
     member: &str,
     me: &Identity,
-    votes: bool,
+    wants_to_vote: bool,
     tls: Option<&ClientTls>,
 ) -> Result<(), String> {
     // Send our id, so that a wrong `--advertise` address cannot get a different node added.
     let id = format!("{:016x}", me.node_id.0);
-    let body = serde_json::json!({ "id": id, "address": me.address, "voter": votes }).to_string();
+    let body =
+        serde_json::json!({ "id": id, "address": me.address, "voter": wants_to_vote }).to_string();
     let (path, timeout) = ("/cluster/nodes", ADMISSION_TIMEOUT);
     let answer =
         send_request(member, tls, Method::POST, path, body.into(), HeaderMap::new(), timeout)
@@ -133,16 +135,16 @@ async fn request_admission(
 }
 
 /// Why there is no answer to a request, as human-readable text.
-pub enum AskError {
+pub enum SendError {
     /// There was no connection, so the other node has not received the request.
     NothingSent(String),
-    /// The other node may have received it.
+    /// The other node may have received the request.
     NoAnswer(String),
 }
 
-impl From<AskError> for String {
-    fn from(error: AskError) -> String {
-        let (AskError::NothingSent(why) | AskError::NoAnswer(why)) = error;
+impl From<SendError> for String {
+    fn from(error: SendError) -> String {
+        let (SendError::NothingSent(why) | SendError::NoAnswer(why)) = error;
         why
     }
 }
@@ -165,22 +167,22 @@ pub async fn send_request(
     body: Bytes,
     headers: HeaderMap,
     time_limit: Duration,
-) -> Result<NodeAnswer, AskError> {
+) -> Result<NodeAnswer, SendError> {
     let mut request = Request::builder()
         .method(method)
         .uri(path)
         .header(HOST, address)
         .header(CONTENT_TYPE, JSON)
         .body(full_body(body))
-        .map_err(|error| AskError::NothingSent(error.to_string()))?;
+        .map_err(|error| SendError::NothingSent(error.to_string()))?;
     request.headers_mut().extend(headers);
     let exchange = async {
-        let mut connection = open(address.to_owned(), tls).await.map_err(AskError::NothingSent)?;
-        connection.exchange(request, ANSWER_BYTES_MAX).await.map_err(AskError::NoAnswer)
+        let mut connection = open(address.to_owned(), tls).await.map_err(SendError::NothingSent)?;
+        connection.exchange(request, ANSWER_BYTES_MAX).await.map_err(SendError::NoAnswer)
     };
     let exchanged = timeout(time_limit, exchange).await;
-    let late = |_| AskError::NoAnswer(format!("no answer within {time_limit:?}"));
-    let (status, body) = exchanged.map_err(late)??;
+    let timed_out = |_| SendError::NoAnswer(format!("no answer within {time_limit:?}"));
+    let (status, body) = exchanged.map_err(timed_out)??;
     Ok(NodeAnswer { status, body })
 }
 

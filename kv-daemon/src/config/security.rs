@@ -76,8 +76,9 @@ pub struct PeerCertificates {
 }
 
 impl SecurityFlags {
-    /// Checks that the node is not open to a network by accident. `is_local`: only programs on this
-    /// machine can connect. `has_peers`: `--peers` or `--join` is given. The error says what to do.
+    /// Checks that the node is not open to a network by accident. `is_local` means that only
+    /// programs on this machine can connect, and `has_peers` that `--peers` or `--join` is given.
+    /// The error says what to do.
     pub fn check(&self, is_local: bool, has_peers: bool) -> Result<SecurityConfig, String> {
         let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
             let (certificate, key) = (certificate.clone()?, key.clone()?);
@@ -124,7 +125,7 @@ impl SecurityFlags {
 impl SecurityConfig {
     /// Whether anyone who can connect may act as a node. Never true if tokens are required: nodes
     /// send no token, so a client could bypass the check by acting as a node.
-    pub fn trusts_everybody(&self) -> bool {
+    pub fn trusts_all_peers(&self) -> bool {
         self.nodes.is_none() && self.tokens.is_none() && (self.insecure || self.is_local)
     }
 }
@@ -133,30 +134,35 @@ impl SecurityConfig {
 mod tests {
     use super::*;
 
-    fn checked(flags: &SecurityFlags, is_local: bool, has_peers: bool) -> Result<bool, String> {
-        flags.check(is_local, has_peers).map(|config| config.trusts_everybody())
+    /// Checks the flags, and returns whether the node then trusts everybody.
+    fn trusts_all_peers(
+        flags: &SecurityFlags,
+        is_local: bool,
+        has_peers: bool,
+    ) -> Result<bool, String> {
+        flags.check(is_local, has_peers).map(|config| config.trusts_all_peers())
     }
 
     #[test]
     fn nothing_is_open_to_a_network_by_accident() {
         let file = || Some(PathBuf::from("x"));
         let none = SecurityFlags::default();
-        assert_eq!(checked(&none, true, true), Ok(true));
-        assert!(checked(&none, false, false).unwrap_err().contains("--tls-cert"));
+        assert_eq!(trusts_all_peers(&none, true, true), Ok(true));
+        assert!(trusts_all_peers(&none, false, false).unwrap_err().contains("--tls-cert"));
         let insecure = SecurityFlags { insecure: true, ..none.clone() };
-        assert_eq!(checked(&insecure, false, true), Ok(true));
+        assert_eq!(trusts_all_peers(&insecure, false, true), Ok(true));
 
         let tokens = SecurityFlags { auth_file: file(), ..none.clone() };
-        assert_eq!(checked(&tokens, false, false), Ok(false));
-        assert!(checked(&tokens, true, true).unwrap_err().contains("--peer-cert"));
+        assert_eq!(trusts_all_peers(&tokens, false, false), Ok(false));
+        assert!(trusts_all_peers(&tokens, true, true).unwrap_err().contains("--peer-cert"));
         let both = SecurityFlags { insecure: true, ..tokens.clone() };
-        assert_eq!(checked(&both, false, false), Ok(false));
-        assert!(checked(&both, false, true).unwrap_err().contains("--peer-cert"));
+        assert_eq!(trusts_all_peers(&both, false, false), Ok(false));
+        assert!(trusts_all_peers(&both, false, true).unwrap_err().contains("--peer-cert"));
         let tls = SecurityFlags { tls_cert: file(), tls_key: file(), ..none };
-        assert_eq!(checked(&tls, false, false), Ok(false));
-        assert!(checked(&tls, false, true).unwrap_err().contains("--peer-cert"));
+        assert_eq!(trusts_all_peers(&tls, false, false), Ok(false));
+        assert!(trusts_all_peers(&tls, false, true).unwrap_err().contains("--peer-cert"));
         let nodes =
             SecurityFlags { peer_cert: file(), peer_key: file(), peer_ca: file(), ..tokens };
-        assert_eq!(checked(&nodes, false, true), Ok(false));
+        assert_eq!(trusts_all_peers(&nodes, false, true), Ok(false));
     }
 }

@@ -55,9 +55,9 @@ const CROSS_SITE_DENIED: &str = "{\"type\":\"urn:kv:denied\",\
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
 /// used up the connection limit.
-pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// After closing a reserved connection to make room, how long to wait for it to release its
-/// semaphore permit.
+pub const RESERVED_CONNECTIONS_MAX: usize = 256;
+/// After closing a reserved connection to make room, how long to wait until that connection has
+/// released its semaphore permit.
 const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request, which shows whether it comes
 /// from another node.
@@ -69,8 +69,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 const PEER_PATH_PREFIX: &str = "/raft/";
-/// These paths are served on reserved connections too. Otherwise a supervisor would restart a node
-/// that has too many clients.
+/// These paths are served on reserved connections too. Otherwise a node with too many clients would
+/// fail its liveness check, and its supervisor would restart it.
 const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
 
 /// The path prefixes of frequent requests: those about a single key, and those that other clusters
@@ -120,15 +120,15 @@ pub struct AcceptLoop {
 /// Listens on the first address of `host` that can be used. If all addresses fail, returns the last
 /// error.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
-    let bare = host.trim_matches(['[', ']']);
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-    for address in lookup_host((bare, port)).await? {
+    let bare_host = host.trim_matches(['[', ']']);
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+    for address in lookup_host((bare_host, port)).await? {
         match TcpListener::bind(address).await {
             Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 impl AcceptLoop {
@@ -184,13 +184,13 @@ async fn accept(
     mut stopped: watch::Receiver<bool>,
 ) {
     let client_permits = Arc::new(Semaphore::new(limits.connections_max));
-    let peer_permits = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
+    let peer_permits = Arc::new(Semaphore::new(RESERVED_CONNECTIONS_MAX));
     // This runtime serves no connections, so slow requests may run on it.
     let background = Handle::current();
     let mut connections = JoinSet::new();
     // The reserved connections, oldest first. The flag says whether one has sent a request.
     let mut reserved: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
-    let mut full = false;
+    let mut is_at_limit = false;
     let stopping = stopped.clone();
     loop {
         let (stream, from) = tokio::select! {
@@ -210,26 +210,27 @@ async fn accept(
         let mut limits = limits.clone();
         let (permit, allowed) = match Arc::clone(&client_permits).try_acquire_owned() {
             Ok(permit) => {
-                full = false;
+                is_at_limit = false;
                 (permit, AllowedRequests::All)
             }
             Err(_) => {
-                if !full {
-                    let open = limits.connections_max;
+                if !is_at_limit {
+                    let open_count = limits.connections_max;
                     log::warn!(
-                        "{open} connections are open, which is the limit: refusing further clients"
+                        "{open_count} connections are open, which is the limit: refusing further \
+                         clients"
                     );
                 }
-                full = true;
+                is_at_limit = true;
                 // If all reserved connections are in use, close the oldest one that has not sent a
                 // request, to make room for another node.
                 let mut wait = Duration::ZERO;
                 if peer_permits.available_permits() == 0 {
-                    let silent = |(_, has_request): &(AbortHandle, Arc<AtomicBool>)| {
+                    let is_silent = |(_, has_request): &(AbortHandle, Arc<AtomicBool>)| {
                         !has_request.load(Ordering::Relaxed)
                     };
                     let oldest =
-                        reserved.iter().position(silent).and_then(|at| reserved.remove(at));
+                        reserved.iter().position(is_silent).and_then(|at| reserved.remove(at));
                     if let Some((connection, _)) = oldest {
                         connection.abort();
                         wait = MAKE_ROOM_TIMEOUT;
@@ -370,18 +371,20 @@ async fn serve_http1(
             (!is_allowed).then(|| (StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_CONNECTIONS.into()))
         };
         let is_fast = is_fast(path, request.headers());
-        let other = if path.starts_with(PEER_PATH_PREFIX) {
+        let other_service = if path.starts_with(PEER_PATH_PREFIX) {
             Some(&peers)
         } else {
             path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json)
         };
         let stays_on_thread = has_body || is_fast;
+        // Handlers find the `Caller` in the request's extensions. To save time, it is not added to
+        // fast requests that need no access check.
         if caller.needs_token || !caller.may_act_as_node || !is_fast {
             request.extensions_mut().insert(caller);
         }
-        let answer = match (refusal, other) {
+        let answer = match (refusal, other_service) {
             (None, None) => Ok(clients.call(request).left_future()),
-            (None, Some(other)) => Ok(other.call(request).right_future()),
+            (None, Some(other_service)) => Ok(other_service.call(request).right_future()),
             (Some(refusal), _) => Err(refusal),
         };
         let (timer, background) = (&timer, &background);
@@ -424,7 +427,7 @@ async fn serve_http1(
         .header_read_timeout(None)
         .max_header_size(limits.head_bytes_max)
         .max_buf_size(limits.head_bytes_max.max(128 << 10))
-        // Otherwise hyper copies each piece of a body into a buffer that never shrinks.
+        // Otherwise hyper copies each chunk of a body into a buffer that never shrinks.
         .writev(true)
         // A client may close its sending side and still get its response. This also saves one read
         // per request, which would only detect that a client has disconnected early.
@@ -440,12 +443,12 @@ async fn serve_http1(
         let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
         None
     };
-    let mut ends = FuturesUnordered::from_iter([
+    let mut end_signals = FuturesUnordered::from_iter([
         stopped.boxed(),
         timer.wait_until_overdue(limits).map(Some).boxed(),
     ]);
     loop {
-        match select(connection.as_mut(), ends.next()).await {
+        match select(connection.as_mut(), end_signals.next()).await {
             Left((Ok(()), _)) => return,
             Left((Err(error), _)) => return log::debug!("connection from {from}: {error}"),
             Right((Some(Some(what)), _)) => {
@@ -458,10 +461,11 @@ async fn serve_http1(
 
 /// Whether a request without a body is fast enough to be served on its connection's thread. Lists,
 /// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
-/// that they do not delay other clients and the answers of other nodes. Requests with a body always
-/// start on the connection's thread. If they did not, an error response could be lost: while the
-/// body is still arriving, the connection could close before the response comes back from the other
-/// thread.
+/// that they do not delay other clients and the answers of other nodes.
+///
+/// Requests with a body always start on the connection's thread. Otherwise the connection could
+/// close in the middle of the body, before an error response has come back from the other thread.
+/// That response would be lost.
 fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     let names_json = |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part == b"json");
     let wants_json = || headers.get_all(ACCEPT).iter().any(names_json);

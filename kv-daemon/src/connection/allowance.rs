@@ -12,8 +12,8 @@ use super::body::Budget;
 /// messages cannot starve short calls, such as the renewal of a lease.
 const SMALL_RESERVATION_BYTES_MAX: u64 = 16 << 10;
 /// The limits per connection: `[all small reservations, all large reservations]`. A reservation is
-/// granted if the total reserved so far is below the limit, even if the reservation then exceeds
-/// the limit. That way, even the largest value can be read.
+/// granted if the total reserved so far is below the limit, even if the new total exceeds the
+/// limit. That way, even the largest value can be read.
 const BYTES_MAX: [u64; 2] = [32 << 20, 128 << 20];
 
 /// How many calls of a connection may do slow work at a time, such as reading a range. A larger
@@ -29,6 +29,7 @@ pub struct Allowance {
     /// The bytes that this connection has reserved, and the permits that it holds from `budgets`.
     /// Both are indexed `[small, large]`.
     used: Mutex<([u64; 2], [Option<OwnedSemaphorePermit>; 2])>,
+    /// A call holds one of these `SLOW_CALLS_MAX` permits while it does slow work.
     pub slow_calls: Semaphore,
 }
 
@@ -48,8 +49,8 @@ impl Allowance {
         })
     }
 
-    /// Whether small reservations use over 15/16 of their limit. The rest must stay free for short
-    /// calls and their responses.
+    /// Whether small reservations use over 15/16 of their limit. If so, no new watch is opened,
+    /// because the rest must stay free for short calls and their responses.
     pub fn is_almost_full(&self) -> bool {
         let ([small, _], _) = *self.used.lock().unwrap_or_else(PoisonError::into_inner);
         BYTES_MAX[0] / 16 * 15 < small
@@ -73,20 +74,21 @@ impl Reservation {
     pub fn resize(&mut self, bytes: usize) -> bool {
         let mut used = self.allowance.used.lock().unwrap_or_else(PoisonError::into_inner);
         let ((totals, permits), bytes) = (&mut *used, bytes as u64);
+        // The index into the arrays: 0 for a small reservation, 1 for a large one.
         let class = |bytes| usize::from(SMALL_RESERVATION_BYTES_MAX < bytes);
         let (old, new, budgets) = (class(self.bytes), class(bytes), &self.allowance.budgets);
         // As in `Budget::reserve`, a reservation larger than the budget takes the whole budget.
         let bytes = bytes.min(budgets[new].bytes_max);
-        let mut after = *totals;
-        after[old] -= self.bytes;
-        let has_room = bytes <= self.bytes || after[new] < BYTES_MAX[new];
-        after[new] += bytes;
-        if !has_room || budgets[new].resize(&mut permits[new], after[new]).is_err() {
+        let mut new_totals = *totals;
+        new_totals[old] -= self.bytes;
+        let has_room = bytes <= self.bytes || new_totals[new] < BYTES_MAX[new];
+        new_totals[new] += bytes;
+        if !has_room || budgets[new].resize(&mut permits[new], new_totals[new]).is_err() {
             return false;
         }
         // This only releases memory, which cannot fail.
-        let _ = budgets[old].resize(&mut permits[old], after[old]);
-        (*totals, self.bytes) = (after, bytes);
+        let _ = budgets[old].resize(&mut permits[old], new_totals[old]);
+        (*totals, self.bytes) = (new_totals, bytes);
         true
     }
 }
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_connection_has_a_limit_and_all_have_one_together() {
+    fn each_connection_has_its_own_limit_and_all_share_one_budget() {
         let budget = Budget::new(148 << 20);
         let [a, b, c] = [(); 3].map(|()| Allowance::new(&Budget::new(1 << 20), &budget));
         let large = a.reserve(140 << 20).unwrap();

@@ -6,8 +6,8 @@
 //! future wrapped by [`batched`] puts its task into that queue when it is woken. Only the first
 //! task of a batch wakes the thread, which then wakes all queued tasks itself.
 //!
-//! This raises the throughput of PUT requests from 64 clients by 3 % (the median of 26 comparisons
-//! of a run with and a run without batching).
+//! This raises the throughput of PUT requests from 64 clients by 3 % (the median of 26 pairs of
+//! runs, one with batching and one without).
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -29,7 +29,7 @@ struct WakeQueue {
 struct QueueState {
     tasks: Vec<Waker>,
     /// Wakes the task that empties the queue; `None` while that task is running.
-    runner: Option<Waker>,
+    queue_runner: Option<Waker>,
 }
 
 /// Puts `task` into the queue instead of waking it at once.
@@ -55,7 +55,7 @@ pub async fn run() {
         loop {
             let mut state = queue.lock();
             if state.tasks.is_empty() {
-                state.runner = Some(context.waker().clone());
+                state.queue_runner = Some(context.waker().clone());
                 return Poll::Pending;
             }
             std::mem::swap(&mut state.tasks, &mut tasks);
@@ -99,10 +99,10 @@ impl Wake for QueueWaker {
     fn wake_by_ref(self: &Arc<Self>) {
         let mut state = self.queue.lock();
         state.tasks.push(self.task.clone());
-        let runner = state.runner.take();
+        let queue_runner = state.queue_runner.take();
         drop(state);
-        if let Some(runner) = runner {
-            runner.wake();
+        if let Some(queue_runner) = queue_runner {
+            queue_runner.wake();
         }
     }
 }
@@ -155,7 +155,7 @@ mod tests {
         }
         let (runner_woken, woken) = (Arc::new(Count::default()), Arc::new(Count::default()));
         let queue = Arc::new(WakeQueue::default());
-        queue.lock().runner = Some(Waker::from(Arc::clone(&runner_woken)));
+        queue.lock().queue_runner = Some(Waker::from(Arc::clone(&runner_woken)));
         let task = Waker::from(Arc::clone(&woken));
         let waker = Waker::from(Arc::new(QueueWaker { queue: Arc::clone(&queue), task }));
         (0..3).for_each(|_| waker.wake_by_ref());

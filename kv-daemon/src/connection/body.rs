@@ -74,7 +74,7 @@ impl Budget {
 
     /// Reserves a share of the budget for a response of this size; `None` if the response is small.
     /// A response larger than the budget takes the whole budget instead of failing, because the
-    /// value that it returns may have been stored when the budget was larger.
+    /// value in the response might have been stored when the budget was larger.
     pub fn reserve(&self, bytes: u64) -> Result<Option<ReservedMemory>, BodyFault> {
         let mut share = None;
         self.enlarge(&mut share, bytes.min(self.bytes_max))?;
@@ -103,13 +103,13 @@ impl Budget {
         if bytes <= SMALL_BODY_BYTES {
             return Ok(());
         }
-        let held = share.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) as u64;
-        let wanted = bytes.div_ceil(UNIT_BYTES).saturating_sub(held);
-        if wanted == 0 {
+        let held_units = share.as_ref().map_or(0, OwnedSemaphorePermit::num_permits) as u64;
+        let missing_units = bytes.div_ceil(UNIT_BYTES).saturating_sub(held_units);
+        if missing_units == 0 {
             return Ok(());
         }
-        let wanted = u32::try_from(wanted).map_err(|_| BodyFault::Busy)?;
-        let more = Arc::clone(&self.units).try_acquire_many_owned(wanted);
+        let missing_units = u32::try_from(missing_units).map_err(|_| BodyFault::Busy)?;
+        let more = Arc::clone(&self.units).try_acquire_many_owned(missing_units);
         let more = more.map_err(|_| BodyFault::Busy)?;
         match share {
             Some(share) => share.merge(more),
@@ -134,11 +134,11 @@ pub fn with_reservation(bytes: Bytes, share: impl Send + 'static) -> Bytes {
 }
 
 /// Converts a chunk of a body to `Bytes` without copying.
-pub fn into_bytes(mut piece: impl Buf) -> Bytes {
-    piece.copy_to_bytes(piece.remaining())
+pub fn into_bytes(mut chunk: impl Buf) -> Bytes {
+    chunk.copy_to_bytes(chunk.remaining())
 }
 
-/// Reads a whole body of at most `bytes_max` bytes. `timeout` limits each pause between two pieces.
+/// Reads a whole body of at most `bytes_max` bytes. `timeout` limits each pause between two chunks.
 ///
 /// A body that arrived together with the headers is returned as a slice of the connection's read
 /// buffer, so a caller that keeps it must copy it. Any other body is collected in a separate
@@ -151,30 +151,32 @@ pub async fn read(
     timeout: Duration,
     budget: &Budget,
 ) -> Result<Body, BodyFault> {
-    let declared = headers
+    let declared_length = headers
         .get(CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.parse::<u64>().ok());
-    if declared.is_some_and(|declared| bytes_max < declared) {
+    if declared_length.is_some_and(|declared_length| bytes_max < declared_length) {
         return Err(BodyFault::TooLarge { bytes_max });
     }
     let mut share = None;
     let first = stream.next().now_or_never();
     if let Some(Some(Ok(whole))) = &first
-        && declared == Some(whole.len() as u64)
+        && declared_length == Some(whole.len() as u64)
     {
         budget.enlarge(&mut share, whole.len() as u64)?;
         return Ok(Body { bytes: whole.clone(), took: Duration::ZERO, _share: share });
     }
     // The slow path is rare, so it is boxed to keep the future of each request small.
-    Box::pin(collect(stream, first, declared, bytes_max, timeout, budget)).await
+    Box::pin(collect(stream, first, declared_length, bytes_max, timeout, budget)).await
 }
 
-/// Reads a body that did not arrive together with the headers, piece by piece.
+/// Reads a body that did not arrive together with the headers, chunk by chunk. `first` is the
+/// result of the first poll of `stream`; `None` if the stream was not ready. `declared_length` is
+/// the `content-length`.
 async fn collect(
     mut stream: Pin<&mut BodyStream<'_>>,
     first: Option<Option<Result<Bytes, warp::Error>>>,
-    declared: Option<u64>,
+    declared_length: Option<u64>,
     bytes_max: u64,
     timeout: Duration,
     budget: &Budget,
@@ -182,18 +184,18 @@ async fn collect(
     let started = Instant::now();
     let (mut share, mut bytes_since_yield) = (None, 0);
     let mut collected = Vec::new();
-    if let Some(declared) = declared {
+    if let Some(declared_length) = declared_length {
         // This uses no physical memory yet: the OS adds pages when they are first written.
-        let declared = usize::try_from(declared).map_err(|_| BodyFault::Busy)?;
-        collected.try_reserve_exact(declared).map_err(|_| BodyFault::Busy)?;
+        let declared_length = usize::try_from(declared_length).map_err(|_| BodyFault::Busy)?;
+        collected.try_reserve_exact(declared_length).map_err(|_| BodyFault::Busy)?;
     }
     let mut next = match first {
-        Some(piece) => piece,
-        None => next_piece(&mut stream, timeout).await?,
+        Some(chunk) => chunk,
+        None => next_chunk(&mut stream, timeout).await?,
     };
-    while let Some(piece) = next {
-        let piece = piece.map_err(|_| BodyFault::Broken)?;
-        let length = (collected.len() + piece.len()) as u64;
+    while let Some(chunk) = next {
+        let chunk = chunk.map_err(|_| BodyFault::Broken)?;
+        let length = (collected.len() + chunk.len()) as u64;
         if bytes_max < length {
             return Err(BodyFault::TooLarge { bytes_max });
         }
@@ -201,14 +203,14 @@ async fn collect(
             return Err(BodyFault::TooSlow);
         }
         budget.enlarge(&mut share, length)?;
-        collected.try_reserve(piece.len()).map_err(|_| BodyFault::Busy)?;
-        collected.extend_from_slice(&piece);
-        bytes_since_yield += piece.len();
+        collected.try_reserve(chunk.len()).map_err(|_| BodyFault::Busy)?;
+        collected.extend_from_slice(&chunk);
+        bytes_since_yield += chunk.len();
         if BYTES_PER_YIELD < bytes_since_yield {
             bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
-        next = next_piece(&mut stream, timeout).await?;
+        next = next_chunk(&mut stream, timeout).await?;
     }
     Ok(Body { bytes: Bytes::from(collected), took: started.elapsed(), _share: share })
 }
@@ -219,14 +221,14 @@ pub fn time_allowed(bytes: u64, timeout: Duration) -> Duration {
     timeout + Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND_MIN)
 }
 
-/// Waits for the next piece; `None` at the end of the body.
-async fn next_piece(
+/// Waits for the next chunk; `None` at the end of the body.
+async fn next_chunk(
     stream: &mut Pin<&mut BodyStream<'_>>,
     timeout: Duration,
 ) -> Result<Option<Result<Bytes, warp::Error>>, BodyFault> {
-    // A timer is only needed for a piece that has not arrived yet.
+    // A timer is only needed for a chunk that has not arrived yet.
     match stream.next().now_or_never() {
-        Some(piece) => Ok(piece),
+        Some(chunk) => Ok(chunk),
         None => time::timeout(timeout, stream.next()).await.map_err(|_| BodyFault::TooSlow),
     }
 }

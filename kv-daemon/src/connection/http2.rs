@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use warp::http::Request;
 
-use super::timeouts::{Overdue, PhaseTimer, TimedStream, check_interval};
+use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, check_interval};
 use super::tls::Caller;
 use crate::config::HttpLimits;
 use kv_client::grpc::Unvectored;
@@ -60,7 +60,8 @@ pub async fn serve(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
-        // Let a client cancel all its calls at once. Any more pending resets close the connection.
+        // Let a client cancel all its calls at once. If more than `STREAMS_MAX` stream resets are
+        // pending, h2 closes the connection.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -71,21 +72,21 @@ pub async fn serve(
     let connection = timeout(limits.head_timeout, handshake).await??;
     let mut calls =
         Calls { connection, handler, running: FuturesUnordered::new(), has_recent_call: false };
-    let (mut check, mut last_call) = (check_interval(limits), Instant::now());
+    let (mut check, mut last_call_at) = (check_interval(limits), Instant::now());
     loop {
         tokio::select! {
             biased;
             Ok(()) = stopping.changed() => calls.connection.graceful_shutdown(),
             _ = check.tick() => {
                 if std::mem::take(&mut calls.has_recent_call) || !calls.running.is_empty() {
-                    last_call = Instant::now();
+                    last_call_at = Instant::now();
                 }
-                let idle = last_call.elapsed();
-                if timer.overdue(limits) == Some(Overdue::Write) {
+                let idle_time = last_call_at.elapsed();
+                if timer.overdue(limits) == Some(ExpiredTimeout::Write) {
                     return Err("closed because the client stopped reading".into());
-                } else if limits.idle_timeout + limits.head_timeout < idle {
+                } else if limits.idle_timeout + limits.head_timeout < idle_time {
                     return Err("closed because it was idle".into());
-                } else if limits.idle_timeout < idle {
+                } else if limits.idle_timeout < idle_time {
                     calls.connection.graceful_shutdown();
                 }
             }

@@ -14,14 +14,14 @@ use tokio::time::{Interval, interval};
 
 use crate::config::HttpLimits;
 use kv_client::stream::Stream;
-use kv_proto::authority::AuthorityEraser;
+use kv_proto::authority::AuthorityHeaderRewriter;
 
 // The phases of a connection:
 
 /// No request is in progress.
 const IDLE: u8 = 0;
 /// The headers of a request have started to arrive.
-const HEAD: u8 = 1;
+const READING_HEADERS: u8 = 1;
 /// A request is being served. Its body and its response have limits of their own.
 const BUSY: u8 = 2;
 /// The connection is closing. Data that the client still sends is read and discarded.
@@ -39,7 +39,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
 /// The value of a timestamp that is not set.
-const NEVER: u64 = u64::MAX;
+const UNSET: u64 = u64::MAX;
 
 /// What a connection is doing, and since when. Shared by the connection's socket, request handler
 /// and task.
@@ -48,10 +48,10 @@ pub struct PhaseTimer {
     origin: Instant,
     phase: AtomicU8,
     /// When the phase began, in milliseconds after `origin`. To avoid reading the clock for each
-    /// request, a phase change stores `NEVER`, and the next call of `overdue` replaces that with
+    /// request, a phase change stores `UNSET`, and the next call of `overdue` replaces that with
     /// the current time.
     phase_since_ms: AtomicU64,
-    /// When writing to the client became blocked, in milliseconds after `origin`. [`NEVER`] if it
+    /// When writing to the client became blocked, in milliseconds after `origin`. [`UNSET`] if it
     /// is not blocked.
     write_blocked_since_ms: AtomicU64,
     /// Whether the last request may have been answered before its whole body was read.
@@ -60,7 +60,7 @@ pub struct PhaseTimer {
 
 /// Which timeout has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Overdue {
+pub enum ExpiredTimeout {
     Idle,
     /// The headers of a request were not complete in time.
     Head,
@@ -76,7 +76,7 @@ impl PhaseTimer {
             origin: Instant::now(),
             phase: AtomicU8::new(IDLE),
             phase_since_ms: AtomicU64::new(0),
-            write_blocked_since_ms: AtomicU64::new(NEVER),
+            write_blocked_since_ms: AtomicU64::new(UNSET),
             body_may_be_unread: AtomicBool::new(false),
         })
     }
@@ -101,11 +101,11 @@ impl PhaseTimer {
     /// Called when hyper has taken the whole response, or has dropped it. Bytes that the socket has
     /// not accepted yet are subject to `write_timeout`.
     pub fn end_response(&self) {
-        self.phase_since_ms.store(NEVER, Ordering::Relaxed);
+        self.phase_since_ms.store(UNSET, Ordering::Relaxed);
         self.phase.store(IDLE, Ordering::Relaxed);
     }
 
-    pub async fn wait_until_overdue(&self, limits: &HttpLimits) -> Overdue {
+    pub async fn wait_until_overdue(&self, limits: &HttpLimits) -> ExpiredTimeout {
         let mut check = check_interval(limits);
         loop {
             check.tick().await;
@@ -115,42 +115,44 @@ impl PhaseTimer {
         }
     }
 
-    pub fn overdue(&self, limits: &HttpLimits) -> Option<Overdue> {
-        let past = |since: u64, limit: Duration| {
-            since != NEVER && limit < Duration::from_millis(self.now_ms().saturating_sub(since))
+    pub fn overdue(&self, limits: &HttpLimits) -> Option<ExpiredTimeout> {
+        let has_expired = |since: u64, limit: Duration| {
+            since != UNSET && limit < Duration::from_millis(self.now_ms().saturating_sub(since))
         };
         let since = self.phase_since_ms.fetch_min(self.now_ms(), Ordering::Relaxed);
-        if past(self.write_blocked_since_ms.load(Ordering::Relaxed), limits.write_timeout) {
-            return Some(Overdue::Write);
+        if has_expired(self.write_blocked_since_ms.load(Ordering::Relaxed), limits.write_timeout) {
+            return Some(ExpiredTimeout::Write);
         }
         match self.phase.load(Ordering::Relaxed) {
-            IDLE if past(since, limits.idle_timeout) => Some(Overdue::Idle),
-            HEAD if past(since, limits.head_timeout) => Some(Overdue::Head),
-            DISCARDING if past(since, DISCARD_TIMEOUT) => Some(Overdue::Discarding),
+            IDLE if has_expired(since, limits.idle_timeout) => Some(ExpiredTimeout::Idle),
+            READING_HEADERS if has_expired(since, limits.head_timeout) => {
+                Some(ExpiredTimeout::Head)
+            }
+            DISCARDING if has_expired(since, DISCARD_TIMEOUT) => Some(ExpiredTimeout::Discarding),
             _ => None,
         }
     }
 
     /// The current time, in milliseconds after `origin`.
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(NEVER - 1)
+        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(UNSET - 1)
     }
 
     fn record_read(&self) {
         if self.phase.load(Ordering::Relaxed) == IDLE {
-            self.phase_since_ms.store(NEVER, Ordering::Relaxed);
-            self.phase.store(HEAD, Ordering::Relaxed);
+            self.phase_since_ms.store(UNSET, Ordering::Relaxed);
+            self.phase.store(READING_HEADERS, Ordering::Relaxed);
         }
     }
 
     fn record_write<T>(&self, result: &Poll<T>) {
         match (result.is_pending(), self.write_blocked_since_ms.load(Ordering::Relaxed)) {
-            (true, NEVER) => self.write_blocked_since_ms.store(self.now_ms(), Ordering::Relaxed),
-            (true, _) | (false, NEVER) => {}
+            (true, UNSET) => self.write_blocked_since_ms.store(self.now_ms(), Ordering::Relaxed),
+            (true, _) | (false, UNSET) => {}
             (false, _) => {
-                self.write_blocked_since_ms.store(NEVER, Ordering::Relaxed);
+                self.write_blocked_since_ms.store(UNSET, Ordering::Relaxed);
                 // A client that is still reading a large response is not idle.
-                self.phase_since_ms.store(NEVER, Ordering::Relaxed);
+                self.phase_since_ms.store(UNSET, Ordering::Relaxed);
             }
         }
     }
@@ -168,25 +170,33 @@ pub struct TimedStream {
     stream: Stream,
     timer: Arc<PhaseTimer>,
     /// The bytes that `is_http2` has consumed. The next read returns them again.
-    first: Vec<u8>,
-    /// Set if the connection uses HTTP/2. Overwrites the `:authority` header, because gRPC clients
-    /// send values that the h2 crate rejects.
-    http2: Option<AuthorityEraser>,
-    discarded: usize,
+    first_bytes: Vec<u8>,
+    /// `Some` if the connection uses HTTP/2. It overwrites the `:authority` header in the incoming
+    /// bytes, because gRPC clients send values that the h2 crate rejects.
+    authority_rewriter: Option<AuthorityHeaderRewriter>,
+    /// How many bytes were read and discarded while the connection was closing.
+    discarded_bytes: usize,
 }
 
 impl TimedStream {
     pub fn new(stream: Stream, timer: Arc<PhaseTimer>) -> TimedStream {
-        TimedStream { stream, timer, first: Vec::new(), http2: None, discarded: 0 }
+        TimedStream {
+            stream,
+            timer,
+            first_bytes: Vec::new(),
+            authority_rewriter: None,
+            discarded_bytes: 0,
+        }
     }
 
-    /// Waits for the first bytes, which show the protocol. Later reads return them again.
+    /// Waits for the first bytes, which show the protocol. Later reads return these bytes again.
     pub async fn is_http2(&mut self) -> io::Result<bool> {
-        let mut first = vec![0; HTTP2_PREFIX.len()];
-        self.read_exact(&mut first).await?;
-        self.http2 = (first == HTTP2_PREFIX).then(AuthorityEraser::default);
-        self.first = first;
-        Ok(self.http2.is_some())
+        let mut first_bytes = vec![0; HTTP2_PREFIX.len()];
+        self.read_exact(&mut first_bytes).await?;
+        self.authority_rewriter =
+            (first_bytes == HTTP2_PREFIX).then(AuthorityHeaderRewriter::default);
+        self.first_bytes = first_bytes;
+        Ok(self.authority_rewriter.is_some())
     }
 
     /// Returns the socket, for a connection that was upgraded and does not use HTTP any more.
@@ -202,17 +212,17 @@ impl AsyncRead for TimedStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        if self.first.is_empty() {
+        if self.first_bytes.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         } else {
-            let length = self.first.len().min(buf.remaining());
-            buf.put_slice(self.first.drain(..length).as_slice());
+            let length = self.first_bytes.len().min(buf.remaining());
+            buf.put_slice(self.first_bytes.drain(..length).as_slice());
         }
         if before < buf.filled().len() {
             self.timer.record_read();
         }
-        if let Some(eraser) = &mut self.http2 {
-            eraser.erase(&mut buf.filled_mut()[before..]);
+        if let Some(rewriter) = &mut self.authority_rewriter {
+            rewriter.rewrite(&mut buf.filled_mut()[before..]);
         }
         Poll::Ready(Ok(()))
     }
@@ -263,13 +273,13 @@ impl AsyncWrite for TimedStream {
             self.timer.phase_since_ms.store(self.timer.now_ms(), Ordering::Relaxed);
         }
         let mut scratch = [0; 4096];
-        while self.discarded < DISCARD_BYTES_MAX {
+        while self.discarded_bytes < DISCARD_BYTES_MAX {
             let mut buf = ReadBuf::new(&mut scratch);
             ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buf))?;
             if buf.filled().is_empty() {
                 break;
             }
-            self.discarded += buf.filled().len();
+            self.discarded_bytes += buf.filled().len();
         }
         Poll::Ready(Ok(()))
     }
@@ -298,14 +308,14 @@ mod tests {
         let mut timer = PhaseTimer::new();
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
 
-        assert_eq!(timer.overdue(&zero), Some(Overdue::Idle));
+        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Idle));
         assert_eq!(timer.overdue(&hour), None);
-        timer.phase.store(HEAD, Ordering::Relaxed);
-        assert_eq!(timer.overdue(&zero), Some(Overdue::Head));
+        timer.phase.store(READING_HEADERS, Ordering::Relaxed);
+        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Head));
         timer.begin_request();
         assert_eq!(timer.overdue(&zero), None, "a request has limits of its own");
         timer.write_blocked_since_ms.store(0, Ordering::Relaxed);
-        assert_eq!(timer.overdue(&zero), Some(Overdue::Write));
+        assert_eq!(timer.overdue(&zero), Some(ExpiredTimeout::Write));
         timer.record_write(&Poll::Ready(()));
         assert_eq!(timer.overdue(&zero), None);
     }
@@ -328,12 +338,12 @@ mod tests {
         assert_eq!(timer.overdue(&limits), None);
         Arc::get_mut(&mut timer).unwrap().origin -= Duration::from_secs(60);
         timer.record_read();
-        assert_eq!(timer.overdue(&limits), Some(Overdue::Head));
+        assert_eq!(timer.overdue(&limits), Some(ExpiredTimeout::Head));
     }
 
-    /// Closing a connection waits for the client only if part of its last request may be unread.
+    /// The start of a request proves that the body of the previous request was read in full.
     #[tokio::test]
-    async fn the_next_request_shows_that_the_last_body_was_read() {
+    async fn closing_waits_for_the_client_only_if_the_last_body_may_be_unread() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let timer = PhaseTimer::new();

@@ -41,17 +41,17 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// The minimum time between log lines about refused nodes, which retry many times a second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-const NEEDS_TLS: &str = "This port needs TLS: use an https:// URL.\n";
+const NEEDS_TLS_MESSAGE: &str = "This port needs TLS: use an https:// URL.\n";
 
 /// The TLS and authentication settings for accepted connections.
 pub struct ConnectionSecurity {
     clients: Option<Reloadable<ServerConfig>>,
     nodes: Option<Reloadable<ServerConfig>>,
     /// Whether requests between nodes are accepted from everybody who can connect.
-    trusts_everybody: bool,
+    trusts_all_peers: bool,
     needs_tokens: bool,
     /// When a failed handshake with a node was last logged.
-    last_refused: Mutex<Option<Instant>>,
+    refusal_logged_at: Mutex<Option<Instant>>,
 }
 
 /// Who has opened a connection.
@@ -60,7 +60,8 @@ pub struct Caller {
     pub address: SocketAddr,
     /// Whether the caller has presented a node certificate, which grants full access.
     pub is_node: bool,
-    /// Whether the caller may send node-to-node requests: it is a node, or everybody is trusted.
+    /// Whether the caller is allowed to send node-to-node requests: it is a node, or everybody is
+    /// trusted.
     pub may_act_as_node: bool,
     /// Whether clients need a token.
     pub needs_token: bool,
@@ -87,10 +88,10 @@ impl ConnectionSecurity {
             .as_ref()
             .map(|PeerCertificates { own, authorities }| server(own, Some(authorities), PEER_ALPN))
             .transpose()?;
-        let trusts_everybody = config.trusts_everybody();
+        let trusts_all_peers = config.trusts_all_peers();
         let needs_tokens = config.tokens.is_some();
-        let last_refused = Mutex::default();
-        Ok(ConnectionSecurity { clients, nodes, trusts_everybody, needs_tokens, last_refused })
+        let refusal_logged_at = Mutex::default();
+        Ok(ConnectionSecurity { clients, nodes, trusts_all_peers, needs_tokens, refusal_logged_at })
     }
 
     /// Reads the certificates again if they have changed.
@@ -107,7 +108,7 @@ impl ConnectionSecurity {
         stream: TcpStream,
         address: SocketAddr,
     ) -> io::Result<(Stream, Caller)> {
-        let (may_act_as_node, needs_token) = (self.trusts_everybody, self.needs_tokens);
+        let (may_act_as_node, needs_token) = (self.trusts_all_peers, self.needs_tokens);
         let mut caller = Caller { address, is_node: false, may_act_as_node, needs_token };
         if self.clients.is_none() && self.nodes.is_none() {
             return Ok((Stream::Plain(stream), caller));
@@ -145,7 +146,7 @@ impl ConnectionSecurity {
     }
 
     fn log_refused(&self, address: SocketAddr, error: &io::Error) {
-        let mut last = self.last_refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.refusal_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| LOG_INTERVAL < last.elapsed()) {
             *last = Some(Instant::now());
             log::warn!(
@@ -159,12 +160,12 @@ impl ConnectionSecurity {
 /// Tells a client that sent plain text to use TLS. Reads until the client has closed the
 /// connection, because closing it while there is unread data could lose the answer.
 async fn explain_tls(mut stream: TcpStream) -> io::Result<()> {
-    let length = NEEDS_TLS.len();
+    let length = NEEDS_TLS_MESSAGE.len();
     let head = format!(
         "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\
          content-length: {length}\r\n\r\n"
     );
-    stream.write_all(&[head.as_bytes(), NEEDS_TLS.as_bytes()].concat()).await?;
+    stream.write_all(&[head.as_bytes(), NEEDS_TLS_MESSAGE.as_bytes()].concat()).await?;
     stream.shutdown().await?;
     let mut unread = [0; 4096];
     while stream.read(&mut unread).await? != 0 {}
@@ -178,6 +179,7 @@ pub fn peer_tls(config: &SecurityConfig) -> Result<Option<Arc<ClientTls>>, Strin
     ClientTls::read(files, PEER_ALPN, true).map(|tls| Some(Arc::new(tls)))
 }
 
+/// Logs the result of reloading the files described by `what`. `Ok(true)` means that they changed.
 pub fn log_refresh(what: &str, refreshed: Result<bool, String>) {
     match refreshed {
         Ok(false) => {}
@@ -195,8 +197,8 @@ fn check_authorities_differ(config: &SecurityConfig) -> Result<(), String> {
     let keys = |path| {
         read_authorities(path).map(|it| it.roots.into_iter().map(|it| it.subject_public_key_info))
     };
-    let of_nodes: Vec<_> = keys(&nodes.authorities)?.collect();
-    if keys(clients)?.any(|key| of_nodes.contains(&key)) {
+    let node_ca_keys: Vec<_> = keys(&nodes.authorities)?.collect();
+    if keys(clients)?.any(|key| node_ca_keys.contains(&key)) {
         return Err(
             "--tls-client-ca and --peer-ca have the same authority, so every client could \
                     act as a node: sign client certificates with a different authority"

@@ -67,7 +67,8 @@ impl Workers {
         Ok(Workers { threads: (0..cores).map(start).collect::<io::Result<_>>()? })
     }
 
-    /// The first thread. If there is only one connection, it is served there.
+    /// The first thread. A node that has only one connection serves it on this thread, so work that
+    /// is placed here shares its thread with a lone client.
     pub fn first(&self) -> Handle {
         self.threads[0].thread.handle()
     }
@@ -78,8 +79,8 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let fewest = self.threads.iter().min_by_key(|it| Arc::strong_count(&it.connections));
-        let Worker { thread, connections } = fewest.expect("there is at least one thread");
+        let least_busy = self.threads.iter().min_by_key(|it| Arc::strong_count(&it.connections));
+        let Worker { thread, connections } = least_busy.expect("there is at least one thread");
         let connection = Arc::clone(connections);
         let task = async move {
             task.await;

@@ -34,7 +34,7 @@ pub enum Role {
     Admin,
 }
 
-/// Why a client may not send a request.
+/// Why a client is not allowed to send a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Denied {
     NoToken,
@@ -104,6 +104,8 @@ impl Tokens {
         credentials.and_then(|it| self.find(&it)).ok_or(Denied::UnknownToken)
     }
 
+    /// The rights of this token. `None` if the token is unknown, or if the credentials have a name
+    /// that is not the name of the token's owner.
     pub fn find(&self, Credentials { name, token }: &Credentials) -> Option<Arc<Access>> {
         // Only digests are compared, so the time this takes reveals nothing about a token.
         let found = self.0.get(&Sha256::digest(token)[..]);
@@ -134,6 +136,8 @@ impl Access {
         }
     }
 
+    /// Fails unless the client has the role that `request` needs, and is allowed to use all its
+    /// keys.
     pub fn check(&self, request: &Request) -> Result<(), Denied> {
         let is_renewal =
             matches!(request, Request::Lease { action: LeaseAction::Renew { .. }, .. });
@@ -186,8 +190,8 @@ impl Access {
 
 /// Logs who has sent a request. `what` names the request and its result.
 pub fn audit(caller: Caller, client: Option<&Access>, what: fmt::Arguments<'_>) {
-    let unnamed = if caller.is_node { "a node" } else { "somebody" };
-    let who = client.map_or(unnamed, |client| &client.name);
+    let default_name = if caller.is_node { "a node" } else { "somebody" };
+    let who = client.map_or(default_name, |client| &client.name);
     log::info!(target: "audit", "{who} at {}: {what}", caller.address.ip());
 }
 

@@ -22,8 +22,8 @@ use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
 use kv_service::store::Store;
 
-/// How many backups may be sent at a time. Each holds a read-only copy of the store, which keeps
-/// deleted values in memory until everything is sent.
+/// The maximum number of backups that are sent at a time. Each holds a read-only copy of the store,
+/// which keeps deleted values in memory until that backup is complete.
 const BACKUPS_MAX: usize = 4;
 
 /// The size of `call_budget`: enough for 60,000 streams, or 500,000 watches.
@@ -41,15 +41,16 @@ pub struct Shared {
     pub response_budget: Budget,
     /// Limits the memory of all calls, watches and small messages of etcd's API together.
     pub call_budget: Budget,
-    /// A separate budget for etcd calls that need no token, so that they cannot use up the memory
-    /// of authenticated calls.
+    /// A separate budget for etcd calls that need no token, so that those calls cannot use up the
+    /// memory of authenticated calls.
     pub login_budget: Budget,
     /// The tokens of clients; `None` if clients need no token.
     pub tokens: Option<Reloadable<Tokens>>,
     pub etcd_calls: EtcdCalls,
-    backups: Arc<Semaphore>,
+    /// A backup holds one permit while it is being sent.
+    backup_permits: Arc<Semaphore>,
     /// The runtime for slow work, which would delay other clients or messages from other nodes if
-    /// it ran on a connection's thread.
+    /// that work ran on a connection's thread.
     background: Handle,
 }
 
@@ -70,7 +71,7 @@ impl Shared {
             limits,
             tokens,
             etcd_calls: EtcdCalls::default(),
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
             background: Handle::current(),
         }
     }
@@ -83,8 +84,8 @@ impl Shared {
         }
     }
 
-    /// A view of the store as it is now, which later writes do not change. The view contains every
-    /// write acknowledged before this call, unless `level` allows a stale read.
+    /// Returns a view: a read-only copy of the store, which later writes do not change. The view
+    /// contains every write acknowledged before this call, unless `level` allows a stale read.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
         // A very cheap read serves as a barrier: it returns only when the writes that `level`
         // requires have been applied.
@@ -99,7 +100,7 @@ impl Shared {
         &self,
         deadline: Instant,
     ) -> Result<(u64, impl Stream<Item = Bytes> + use<>), Failure> {
-        let permit = Arc::clone(&self.backups).try_acquire_owned();
+        let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
         let serving = self.node.require_serving().map_err(Failure::without_outcome)?;
@@ -108,11 +109,11 @@ impl Shared {
         let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
         let info = BackupInfo::new(&store, serving.cluster.to_string(), created, last);
         let encoder = BackupEncoder::new(&store, info);
-        let pieces = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
+        let chunks = stream::unfold((encoder, permit), |(mut encoder, permit)| async move {
             tokio::task::yield_now().await;
             Some((encoder.next_piece()?, (encoder, permit)))
         });
-        Ok((store.revision(), pieces))
+        Ok((store.revision(), chunks))
     }
 
     /// Runs slow work on a thread that serves no connections.

@@ -1,5 +1,5 @@
-//! A node that joins a single-node cluster gets no vote until a third node joins. This module logs
-//! that once, with advice on what to do.
+//! A node that joins a single-node cluster gets no vote until a third node joins. The waiting node
+//! logs this reason once, with advice on what to do.
 
 use std::sync::Arc;
 use std::time::Duration;

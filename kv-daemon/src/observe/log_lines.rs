@@ -1,10 +1,10 @@
 //! The log on stderr: one line per event, as text or as JSON. `RUST_LOG` selects what is logged; by
 //! default, that is level `info` and above.
 //!
-//! The server never waits for its log, because stderr may block: after Ctrl-S in a terminal, if
-//! nobody reads a pipe, or if a file is on a disk that hangs. Lines are queued, and a separate
-//! thread writes them, replacing node ids with node names. Lines that do not fit into the queue are
-//! dropped and counted.
+//! The server never waits for a log line to be written, because stderr can block: after Ctrl-S in a
+//! terminal, if nobody reads a pipe, or if a file is on a disk that hangs. Lines are queued, and a
+//! separate thread writes them, replacing node ids with node names. Lines that do not fit into the
+//! queue are dropped and counted.
 
 pub mod node_names;
 
@@ -19,12 +19,12 @@ use serde::Serialize;
 
 use crate::config::LogFormat;
 
-/// How many lines may wait for stderr.
-const QUEUED_MAX: usize = 8192;
+/// The maximum number of lines in the queue for stderr.
+const QUEUED_LINES_MAX: usize = 8192;
 
-static QUEUED: AtomicU64 = AtomicU64::new(0);
-static WRITTEN: AtomicU64 = AtomicU64::new(0);
-static DROPPED: AtomicU64 = AtomicU64::new(0);
+static QUEUED_LINES: AtomicU64 = AtomicU64::new(0);
+static WRITTEN_LINES: AtomicU64 = AtomicU64::new(0);
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Starts logging. Further calls have no effect.
 pub fn start(format: LogFormat) -> io::Result<()> {
@@ -35,9 +35,9 @@ pub fn start(format: LogFormat) -> io::Result<()> {
     builder.parse_write_style(&std::env::var("RUST_LOG_STYLE").unwrap_or(write_style.to_owned()));
     let filter = std::env::var("RUST_LOG").unwrap_or("info".to_owned());
     // Ignore the message filter in `RUST_LOG` (the part after `/`), because it would also filter
-    // the audit lines.
+    // the audit lines, which record who changed what.
     builder.parse_filters(&translate_log_targets(filter.split('/').next().unwrap_or_default()));
-    // A quieter `RUST_LOG` must not hide the audit lines, which record who changed what.
+    // A quieter `RUST_LOG` must not hide the audit lines either.
     builder.filter_module("audit", log::LevelFilter::Info);
     match format {
         LogFormat::Text => {
@@ -50,7 +50,7 @@ pub fn start(format: LogFormat) -> io::Result<()> {
             });
         }
     }
-    let (queue, lines) = sync_channel(QUEUED_MAX);
+    let (queue, lines) = sync_channel(QUEUED_LINES_MAX);
     builder.target(Target::Pipe(Box::new(LineQueue(queue))));
     // This fails if logging was already started, as in tests that run several nodes in one process.
     if builder.try_init().is_ok() {
@@ -66,8 +66,8 @@ pub fn start(format: LogFormat) -> io::Result<()> {
 
 /// Waits until the lines logged so far are written, or until `timeout` has passed.
 pub fn flush(timeout: Duration) {
-    let (queued, give_up) = (QUEUED.load(Ordering::Relaxed), Instant::now() + timeout);
-    while WRITTEN.load(Ordering::Relaxed) < queued && Instant::now() < give_up {
+    let (queued, give_up_at) = (QUEUED_LINES.load(Ordering::Relaxed), Instant::now() + timeout);
+    while WRITTEN_LINES.load(Ordering::Relaxed) < queued && Instant::now() < give_up_at {
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -79,12 +79,12 @@ fn translate_log_targets(filter: &str) -> String {
         [("distributed_kv_store::raft", "raft_core"), ("distributed_kv_store", "kv_daemon")];
     targets
         .into_iter()
-        .fold(filter.to_owned(), |filter, (theirs, ours)| filter.replace(theirs, ours))
+        .fold(filter.to_owned(), |filter, (alias, target)| filter.replace(alias, target))
 }
 
 /// How many lines were dropped because stderr did not accept them in time.
 pub fn dropped() -> u64 {
-    DROPPED.load(Ordering::Relaxed)
+    DROPPED_LINES.load(Ordering::Relaxed)
 }
 
 /// The sending end of the queue. env_logger writes each line with one call.
@@ -93,10 +93,10 @@ struct LineQueue(SyncSender<Vec<u8>>);
 impl Write for LineQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // Count the line before queuing it, so that `flush` never misses a line.
-        QUEUED.fetch_add(1, Ordering::Relaxed);
+        QUEUED_LINES.fetch_add(1, Ordering::Relaxed);
         if self.0.try_send(line.to_vec()).is_err() {
-            QUEUED.fetch_sub(1, Ordering::Relaxed);
-            DROPPED.fetch_add(1, Ordering::Relaxed);
+            QUEUED_LINES.fetch_sub(1, Ordering::Relaxed);
+            DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }
@@ -107,15 +107,15 @@ impl Write for LineQueue {
 }
 
 fn write_lines(lines: &Receiver<Vec<u8>>) {
-    let mut reported = 0;
+    let mut reported_drops = 0;
     for line in lines {
         let line = String::from_utf8_lossy(&line);
         // The server works without stderr, so errors are ignored.
         let _ = io::stderr().write_all(node_names::replace_ids(&line).as_bytes());
-        WRITTEN.fetch_add(1, Ordering::Relaxed);
+        WRITTEN_LINES.fetch_add(1, Ordering::Relaxed);
         let dropped = dropped();
-        if reported < dropped {
-            reported = dropped;
+        if reported_drops < dropped {
+            reported_drops = dropped;
             log::warn!(
                 "{dropped} log lines were dropped so far: stderr did not accept them in time"
             );

@@ -42,7 +42,7 @@ pub struct MemberStatus {
     replication: Option<&'static str>,
     last_contact_ms: Option<u64>,
     rtt_ms: Option<f64>,
-    /// Why the member does not answer, or refuses messages of this node.
+    /// Why the member does not answer, or why it refuses this node's messages.
     problem: Option<String>,
 }
 
@@ -63,16 +63,16 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
             (false, Some(leader)) if leader != core.id => None,
             (false, _) => is_reachable(silence, connection),
         };
-        // Only the leader knows a member's progress. It is out of date if the member does not
-        // answer.
-        let current = progress.filter(|_| reachable != Some(false));
-        let rtt = current.and(connection).and_then(|connection| connection.rtt);
+        // Only the leader knows a member's progress. That progress is out of date if the member
+        // does not answer.
+        let fresh_progress = progress.filter(|_| reachable != Some(false));
+        let rtt = fresh_progress.and(connection).and_then(|connection| connection.rtt);
         let voter = core.membership.is_voter(id);
-        let cursors = match is_this_node {
+        let log_indexes = match is_this_node {
             true => Some([core.durable, core.committed, core.applied]),
             // Followers do not report their commit index. Show the commit index that the next
             // heartbeat will carry, or the follower's applied index if that is higher.
-            false => current.map(|peer| {
+            false => fresh_progress.map(|peer| {
                 [peer.matched, core.committed.min(peer.matched).max(peer.applied), peer.applied]
             }),
         };
@@ -99,16 +99,16 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
                     Some(format!("voter instead of {}", name_of(&status, *old)))
                 }
             }),
-            waiting: why_not_a_voter(core, now, id, current),
+            waiting: why_not_a_voter(core, now, id, fresh_progress),
             reachable,
             // The leader, and every member that answers it, has the same term as this node.
-            term: (is_this_node || current.is_some() || core.leader == Some(id))
+            term: (is_this_node || fresh_progress.is_some() || core.leader == Some(id))
                 .then_some(core.term.0),
-            match_index: cursors.map(|[synced, _, _]| synced.0),
-            commit_index: cursors.map(|[_, committed, _]| committed.0),
-            applied_index: cursors.map(|[_, _, applied]| applied.0),
-            lag: current.map(|peer| core.last.index.0.saturating_sub(peer.matched.0)),
-            inflight_bytes: current.map(|peer| peer.inflight_bytes),
+            match_index: log_indexes.map(|[synced, _, _]| synced.0),
+            commit_index: log_indexes.map(|[_, committed, _]| committed.0),
+            applied_index: log_indexes.map(|[_, _, applied]| applied.0),
+            lag: fresh_progress.map(|peer| core.last.index.0.saturating_sub(peer.matched.0)),
+            inflight_bytes: fresh_progress.map(|peer| peer.inflight_bytes),
             replication: progress.map(|peer| peer.state),
             last_contact_ms: silence.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
             rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1000.0),
@@ -120,12 +120,13 @@ pub fn members(node: &KvNode, serving: &Serving) -> Vec<MemberStatus> {
     members
 }
 
-/// Whether a member answers. `silence`: the time since its last answer to this leader.
+/// Whether a member answers, or `None` if that is unknown. `silence` is the time since the member's
+/// last answer to this leader.
 fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Option<bool> {
-    let up = connection.and_then(|connection| connection.up);
+    let is_up = connection.and_then(|connection| connection.up);
     match silence {
-        Some(silence) => Some(silence <= REACHABLE_WITHIN && up != Some(false)),
-        None => up,
+        Some(silence) => Some(silence <= REACHABLE_WITHIN && is_up != Some(false)),
+        None => is_up,
     }
 }
 
@@ -156,10 +157,11 @@ fn why_not_a_voter(
     progress: Option<&PeerStatus>,
 ) -> Option<String> {
     let membership = &core.membership;
-    // Only the leader knows which members answer. Other nodes assume that all do.
-    let answers = |id| core.peers.is_empty() || core.silent_for(id, now) <= REACHABLE_WITHIN;
-    let becomes_voter = |id: &NodeId| will_become_voter(membership, *id) && answers(*id);
-    let is_only_one = membership.learners().keys().filter(|id| becomes_voter(id)).eq([&id]);
+    // Only the leader knows which members answer. Other nodes assume that all members answer.
+    let is_answering = |id| core.peers.is_empty() || core.silent_for(id, now) <= REACHABLE_WITHIN;
+    let becomes_voter = |id: &NodeId| will_become_voter(membership, *id) && is_answering(*id);
+    let is_only_future_voter =
+        membership.learners().keys().filter(|id| becomes_voter(id)).eq([&id]);
     let has_caught_up = match progress {
         Some(progress) => core.committed <= progress.matched.min(progress.applied),
         None => {
@@ -167,7 +169,7 @@ fn why_not_a_voter(
             core.id == id && core.leader.is_some() && core.leader_commit <= reached
         }
     };
-    if membership.voters().len() != 1 || !is_only_one || !has_caught_up {
+    if membership.voters().len() != 1 || !is_only_future_voter || !has_caught_up {
         return None;
     }
     let leader = membership.member(core.leader?)?;

@@ -52,7 +52,7 @@ fn add_raft_families(text: &mut Text, node: &KvNode, serving: &Serving) {
     let status = serving.handle.status();
     let (core, raft) = (&status.core, serving.handle.metrics());
     text.gauge("kv_raft_term", "The current term.", core.term);
-    text.gauge("kv_raft_is_leader", "1 if this node is the leader.", u8::from(status.leads()));
+    text.gauge("kv_raft_is_leader", "1 if this node is the leader.", u8::from(status.is_leader()));
     let has_leader = u8::from(status.leader().is_some());
     text.gauge("kv_raft_has_leader", "1 if this node knows a leader.", has_leader);
     text.gauge("kv_raft_commit_index", "Index of the last committed log entry.", core.committed);
@@ -142,6 +142,7 @@ fn add_raft_families(text: &mut Text, node: &KvNode, serving: &Serving) {
     text.gauge("kv_wal_has_room", "0 while the disk is full.", u8::from(status.disk_has_room));
 }
 
+/// Adds the metrics of sharding, whose names begin with `kv_carp_`.
 fn add_carp_families(text: &mut Text, node: &KvNode, store: &Store) {
     let (sharding, ownership) = (&node.sharding, store.ownership());
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -164,13 +165,13 @@ fn add_carp_families(text: &mut Text, node: &KvNode, store: &Store) {
     text.counter("kv_carp_imported_bytes_total", "Bytes copied to this cluster.", totals.bytes);
     let help = "Time from freezing slots to serving them here, if this node led the move.";
     text.family("kv_carp_pause_seconds", "histogram", help);
-    let (counts, sum_micros) = sharding.pauses.read();
+    let (counts, sum_micros) = sharding.write_pauses.read();
     text.histogram("kv_carp_pause_seconds", &[], &BUCKETS_MICROS, &counts, sum_micros);
-    let held = load(&sharding.held);
+    let held = load(&sharding.delayed_by_moves);
     text.counter("kv_carp_held_total", "Requests that waited because their key was moving.", held);
     let forwarded = load(&sharding.forwarded);
     text.counter("kv_carp_forwarded_total", "Requests forwarded to other clusters.", forwarded);
-    let misdirected = load(&sharding.misdirected);
+    let misdirected = load(&sharding.redirected);
     text.counter(
         "kv_carp_misdirected_total",
         "Requests answered with a redirect to the cluster that owns the key.",
@@ -244,14 +245,14 @@ fn peer_label(status: &NodeStatus, id: NodeId) -> String {
     }
 }
 
-/// Metrics about the process. Those from `/proc` are missing on systems without it.
+/// Metrics about the process. On systems without `/proc`, only the first two are reported.
 fn add_process_families(text: &mut Text, node: &KvNode) {
     text.counter(
         "kv_log_lines_dropped_total",
         "Log lines dropped because stderr did not accept them in time.",
         log_lines::dropped(),
     );
-    let uptime = node.started.elapsed().as_secs_f64();
+    let uptime = node.started_at.elapsed().as_secs_f64();
     text.gauge("process_uptime_seconds", "Time since the process started.", uptime);
     let field = |name: &str| {
         let status = std::fs::read_to_string("/proc/self/status").ok()?;
@@ -273,7 +274,8 @@ fn add_process_families(text: &mut Text, node: &KvNode) {
 }
 
 /// The CPU time of all threads: fields 14 and 15 of `/proc/self/stat`, see proc(5). Linux always
-/// reports them in hundredths of a second. The process name in field 2 may contain spaces.
+/// reports them in hundredths of a second. The process name in field 2 can contain spaces, so the
+/// fields are counted from its closing parenthesis.
 fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let after_name = stat.rsplit_once(") ")?.1;

@@ -27,7 +27,7 @@ pub struct RoleChange {
 }
 
 impl RoleHistory {
-    /// Adds the state of the node, unless it is the same as before or belongs to an older term.
+    /// Records a role, term and leader, unless they equal the last entry or the term is older.
     pub fn record(&self, term: u64, role: RoleName, leader: Option<String>) {
         let mut changes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let number = match changes.back() {
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_newest_real_changes_are_kept() {
+    fn repeats_and_older_terms_are_ignored_and_only_the_newest_changes_are_kept() {
         let history = RoleHistory::default();
         for term in 1..=100 {
             for term in [term, term, term - 1] {

@@ -35,8 +35,8 @@ pub struct Health {
     revision: u64,
     version: &'static str,
     uptime_s: u64,
-    /// Whether the node is healthy, as the string `true` or `false`. For programs that were written
-    /// for etcd.
+    /// Whether the node is healthy, as the string `true` or `false`. Programs that were written for
+    /// etcd read this field.
     health: String,
 }
 
@@ -75,7 +75,7 @@ pub fn health(node: &KvNode) -> Health {
         last_log_index: 0,
         revision: node.revision(),
         version: VERSION,
-        uptime_s: node.started.elapsed().as_secs(),
+        uptime_s: node.started_at.elapsed().as_secs(),
     };
     if let Some(serving) = node.serving() {
         let status = serving.handle.status();
@@ -94,8 +94,8 @@ pub fn health(node: &KvNode) -> Health {
 pub fn checks(node: &KvNode) -> Vec<Check> {
     let check = |name, fault| Check { name, fault };
     let Some(serving) = node.serving() else {
-        let (why, since) = node.startup_state();
-        let why = format!("{} for {} s: {why}", startup_role(node), since.as_secs());
+        let (why, duration) = node.startup_state();
+        let why = format!("{} for {} s: {why}", startup_role(node), duration.as_secs());
         return vec![
             check("node", Some(why)),
             check("storage", None),
@@ -112,9 +112,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
              kv member add {} {}",
             node.me.name, node.me.address
         )),
-        (false, false) => expected_elsewhere(serving, &status),
+        (false, false) => wrong_cluster_fault(serving, &status),
     };
-    let storage = match (&status.failed, status.disk_has_room) {
+    let storage_fault = match (&status.failed, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
         (None, false) => Some("the disk is full: refusing writes, still serving reads".to_owned()),
         (None, true) => None,
@@ -122,12 +122,13 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let no_leader = status.leader().is_none().then(|| explain_no_leader(node, serving, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
     // A caught-up learner may be waiting for a second learner, so that both can become voters
-    // together. It counts as ready, because it has all data and serves like a read replica.
-    let waits_for_another =
+    // together. The caught-up learner counts as ready, because it has all data and serves reads
+    // like a read replica.
+    let waits_for_second_learner =
         || members(node, serving).iter().any(|it| it.node_id == hex(me) && it.waiting.is_some());
-    let is_joining =
-        !membership.contains(me) || will_become_voter(membership, me) && !waits_for_another();
-    let applied = match (status.restoring, node.applies_in_time()) {
+    let is_joining = !membership.contains(me)
+        || will_become_voter(membership, me) && !waits_for_second_learner();
+    let applied_fault = match (status.restoring, node.applies_in_time()) {
         (true, _) => Some("restoring a snapshot".to_owned()),
         _ if is_joining => Some(format!(
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
@@ -141,16 +142,16 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     vec![
         check("node", shutdown_or_removal),
-        check("storage", storage),
+        check("storage", storage_fault),
         check("leader", no_leader),
-        check("applied", applied),
+        check("applied", applied_fault),
     ]
 }
 
 /// The error text if this node is a single-node cluster, although another cluster expects a member
 /// at its address.
-fn expected_elsewhere(serving: &Serving, status: &NodeStatus) -> Option<String> {
-    let other = serving.other_cluster_listing_us(status)?;
+fn wrong_cluster_fault(serving: &Serving, status: &NodeStatus) -> Option<String> {
+    let other = serving.other_cluster_expecting_us(status)?;
     Some(format!(
         "cluster {other} expects a member at this address, but this node is a cluster of its own. If it has \
          lost its disk: stop it, delete its data directory, and start it again with --join and the address of \
@@ -172,14 +173,14 @@ fn explain_no_leader(node: &KvNode, serving: &Serving, status: &NodeStatus) -> S
             Some(format!("{} ({}): {why}", member.name, member.address))
         })
         .collect();
-    let since = match serving.refresh_last_contact(status) {
+    let no_leader_text = match serving.refresh_last_contact(status) {
         Some(contact) => {
             format!("no leader for {} s", serving.handle.now().since(contact).as_secs())
         }
         None => "no leader yet".to_owned(),
     };
     if down.is_empty() {
-        return since;
+        return no_leader_text;
     }
     let has_majority =
         failure_tolerance(&status.core.membership, &members(node, serving)).is_some();
@@ -190,7 +191,7 @@ fn explain_no_leader(node: &KvNode, serving: &Serving, status: &NodeStatus) -> S
              many disks are lost for good, see kv recover"
         }
     };
-    format!("{since}; {}{advice}", down.join("; "))
+    format!("{no_leader_text}; {}{advice}", down.join("; "))
 }
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.
@@ -203,7 +204,7 @@ pub fn fatal_failure(node: &KvNode) -> Option<String> {
 #[derive(Debug, Serialize)]
 pub struct Cluster {
     cluster: String,
-    /// The name of the cluster in the shard map.
+    /// The name of the cluster in the shard map, which assigns keys to clusters.
     cluster_name: Option<MemberId>,
     carp_epoch: Option<u64>,
     id: String,
@@ -218,7 +219,7 @@ pub struct Cluster {
     version: &'static str,
     /// The number of voters that must agree.
     quorum: usize,
-    /// On the leader, how many more voters may fail: the number of reachable voters minus the
+    /// On the leader, how many more voters can fail: the number of reachable voters minus the
     /// quorum. `None` on other nodes, and if the leader cannot reach a quorum.
     failure_tolerance: Option<usize>,
     /// A digest that is equal on all nodes with the same membership.
@@ -250,23 +251,24 @@ pub fn cluster(node: &KvNode, serving: &Serving) -> Cluster {
         revision: serving.store.revision(),
         version: VERSION,
         quorum,
-        failure_tolerance: failure_tolerance(&core.membership, &members).filter(|_| status.leads()),
+        failure_tolerance: failure_tolerance(&core.membership, &members)
+            .filter(|_| status.is_leader()),
         config_digest: config_digest(&core.membership),
         changing: core.membership.is_joint(),
         members,
     }
 }
 
-/// How many more voters may fail; `None` if there is no majority. During a change, the old and the
-/// new voters each need a majority.
+/// How many more voters can fail without losing the majority; `None` if there is no majority.
+/// During a change, the old and the new voters each need a majority.
 fn failure_tolerance(membership: &Membership, members: &[MemberStatus]) -> Option<usize> {
-    let reaches = |id: &&NodeId| {
+    let is_reachable = |id: &&NodeId| {
         members.iter().any(|it| it.node_id == hex(**id) && it.reachable == Some(true))
     };
     let voter_sets = [membership.voters(), membership.outgoing()].into_iter();
     let tolerated = voter_sets
         .filter(|voters| !voters.is_empty())
-        .map(|voters| voters.iter().filter(reaches).count().checked_sub(voters.len() / 2 + 1));
+        .map(|voters| voters.iter().filter(is_reachable).count().checked_sub(voters.len() / 2 + 1));
     tolerated.min().flatten()
 }
 
@@ -352,7 +354,7 @@ mod tests {
     /// Regression: the example commands used to lack `https://`, so they failed with TLS.
     #[test]
     fn the_examples_on_the_root_page_work_with_tls() {
-        let text = welcome(&new_node(NodeTls { clients: true, ..NodeTls::default() }));
+        let text = welcome(&new_node(NodeTls { is_used_by_clients: true, ..NodeTls::default() }));
         assert!(text.contains("curl -X PUT https://a:1/kv/color"), "{text}");
     }
 
@@ -365,7 +367,7 @@ mod tests {
             let get =
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer =
-                node.serve_request(get, node.started, RequestOrigin::default()).now_or_never();
+                node.serve_request(get, node.started_at, RequestOrigin::default()).now_or_never();
             let health = health(&node);
             (answer.expect("refused at once").unwrap_err().reason, health.role, health.cluster)
         };

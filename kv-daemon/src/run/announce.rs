@@ -9,16 +9,16 @@ use sd_notify::NotifyState;
 use crate::node::KvNode;
 use crate::observe::status;
 
-/// How often a starting node checks whether it is ready, to print an example.
+/// How often a starting node checks whether it is ready. Once it is, it prints an example command.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Prints the address of the node to stdout, and an example command once the node is ready.
 pub async fn print_welcome(node: Arc<KvNode>, data_dir: String) {
     let (name, url) = (&node.me.name, node.tls.url(&node.me.address));
     print_line(format!("{name} listens on {url}, data directory {data_dir}\n"));
-    // An existing node notifies the service manager once it has read its log. A new node does so at
-    // once: it needs its peers to form a cluster, and the service manager may start those peers
-    // only after this node has reported ready.
+    // A node that already has data notifies the service manager once it has read its log. A new
+    // node does so at once: it needs its peers to form a cluster, and the service manager might
+    // start those peers only after this node has reported ready.
     while node.cluster().is_some() && node.serving().is_none() {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }

@@ -1,6 +1,6 @@
 //! Replaces a damaged data directory. The directory cannot be repaired, but the other members of
-//! the cluster have the data. So a new node starts in a sibling directory, and asks the cluster to
-//! admit it in place of the old node:
+//! the cluster have the data. So a new node starts in a sibling directory, and asks to be admitted
+//! to the cluster in place of the old node:
 //!
 //! ```text
 //! node1                 the damaged directory, until the cluster has admitted the new node
@@ -96,7 +96,7 @@ impl DamagedDir {
     /// the damaged directory.
     pub fn replace(self, new: DataDir) -> Result<DataDir, Exit> {
         let name = new.meta().name.clone();
-        // Release the lock on `new`. It must be taken again under the new path.
+        // Release the lock on `new`. The lock is taken again under the new path.
         drop(new);
         rename_both(&self.path)?;
         let disk = self.files.open(&self.path);
@@ -105,15 +105,16 @@ impl DamagedDir {
     }
 }
 
-/// Completes the renaming if the previous process ended before doing so. That is the case if the
-/// node in the `.replacement` directory already belongs to a cluster.
+/// If the node in the `.replacement` directory belongs to a cluster, it was admitted, but the
+/// previous process ended before it had renamed the directories. This completes the renaming.
 pub fn finish_replacement(path: &Path, files: &DataFiles) -> Result<(), Exit> {
     let new = files.read_only(&replacement_of(path)).map_err(|error| storage_exit(&error))?;
     let meta = Meta::load(&*new).map_err(|error| storage_exit(&error))?;
     let Some(cluster) = meta.and_then(|meta| meta.cluster) else { return Ok(()) };
     let old = read_meta(path, files);
     if old.and_then(|old| old.cluster).is_some_and(|old| old != cluster) {
-        // The directory has been replaced by hand, for example with the result of `kv recover`.
+        // `path` now belongs to another cluster, so somebody has replaced it by hand, for example
+        // with the result of `kv recover`. Leave `path` as it is.
         return Ok(());
     }
     let _lock = meta::lock(&*new).map_err(|error| storage_exit(&error))?;
@@ -125,12 +126,13 @@ fn read_meta(path: &Path, files: &DataFiles) -> Option<Meta> {
     Meta::load(&*files.read_only(path).ok()?).ok()?
 }
 
-/// Whether this is a damaged directory that was replaced.
+/// Whether `path` names a damaged directory that was set aside after its replacement.
 pub fn was_replaced(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().contains(".damaged-"))
 }
 
-/// Renames the damaged directory, unless that was done before a crash, and then the new one.
+/// Renames the damaged directory, unless that was done before a crash, and then moves the new
+/// directory to `path`.
 fn rename_both(path: &Path) -> Result<(), Exit> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let kept = with_suffix(path, &format!(".damaged-{seconds}"));

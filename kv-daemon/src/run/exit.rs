@@ -5,7 +5,7 @@ use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;
 
 /// The exit code for damaged data.
-const DAMAGE: u8 = 13;
+const DAMAGE_CODE: u8 = 13;
 
 /// Why the process ends with an exit code other than 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// An error without an exit code of its own.
+    /// An error that has no specific exit code, and so gets the code 1.
     pub fn other(message: impl Into<String>) -> Exit {
         Exit { code: 1, message: message.into() }
     }
@@ -29,12 +29,12 @@ impl Exit {
 
     /// Whether the data directory is damaged.
     pub(super) fn is_damage(&self) -> bool {
-        self.code == DAMAGE
+        self.code == DAMAGE_CODE
     }
 }
 
 /// The exit code for a node that could not start.
-pub(super) fn open_exit(error: &OpenError) -> Exit {
+pub(super) fn open_error_exit(error: &OpenError) -> Exit {
     match error {
         OpenError::Storage(error) => storage_exit(error),
         OpenError::Failed(failure) => failure_exit(failure),
@@ -54,7 +54,7 @@ pub(super) fn storage_exit(error: &StorageError) -> Exit {
         | StorageError::WrongSecret { .. }
         | StorageError::NotEncrypted { .. }
         | StorageError::ShortSecret { .. } => 12,
-        StorageError::Damage { .. } => DAMAGE,
+        StorageError::Damage { .. } => DAMAGE_CODE,
         StorageError::NewerFormat { .. } => 14,
         StorageError::NoSpace { .. } | StorageError::Io { .. } | StorageError::Poisoned => 1,
     };
@@ -64,7 +64,7 @@ pub(super) fn storage_exit(error: &StorageError) -> Exit {
 /// The exit code for a node that failed while it was running.
 pub(super) fn failure_exit(failure: &NodeFailure) -> Exit {
     let code = match failure {
-        NodeFailure::Storage(error) if error.is_damage() => DAMAGE,
+        NodeFailure::Storage(error) if error.is_damage() => DAMAGE_CODE,
         NodeFailure::Storage(_) => 15,
         // The data cannot be used although its checksums are right, so a different program version
         // must have written it.

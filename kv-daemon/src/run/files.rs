@@ -19,6 +19,7 @@ pub struct Files {
     /// The certificates for connections between nodes.
     pub nodes: Option<Arc<ClientTls>>,
     pub tokens: Option<Reloadable<Tokens>>,
+    /// Opens data directories, with the encryption key if there is one.
     pub data: DataFiles,
 }
 

@@ -1,6 +1,7 @@
-//! Before this cluster installs its first shard map, asks the other clusters whether they would
-//! accept that map. A cluster refuses its first map if that map assigns some of its stored keys to
-//! other clusters. If the remaining clusters used that map anyway, those keys would be missing.
+//! Before this cluster installs its first shard map (which assigns keys to clusters), this module
+//! asks the other clusters whether they would accept that map. A cluster refuses its first map if
+//! that map assigns some of its stored keys to other clusters. If the remaining clusters used that
+//! map anyway, clients would find those keys missing.
 
 use std::time::Duration;
 
@@ -14,17 +15,18 @@ use super::remote::RemoteClusters;
 use kv_client::headers::CLUSTER;
 use kv_client::pool::Call;
 
-/// How long a node of another cluster may take to answer. That node may have to scan all its keys.
+/// How long to wait for the answer of a node of another cluster. That node might have to scan all
+/// its keys.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks every member of the map except this cluster, `me`. The error message names each cluster
-/// that refuses the map. A cluster that does not answer is skipped: it checks the map later, when
-/// it receives it.
+/// that refuses the map. A cluster that does not answer is skipped: that cluster checks the map
+/// later, when the map reaches it.
 pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Result<(), String> {
     let mut call = Call::new(Method::PUT, "/carp?dry_run");
     call.body = Bytes::from(map.to_json());
     let others = map.members().iter().filter(|member| member.id != *me);
-    let asks = others.map(|other| async {
+    let checks = others.map(|other| async {
         let answer = remote.fetch(&other.id, &other.urls, &call, ANSWER_TIMEOUT).await;
         match answer {
             Some(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
@@ -45,7 +47,8 @@ pub async fn check(remote: &RemoteClusters, me: &MemberId, map: &ShardMap) -> Re
             None => Ok(()),
         }
     });
-    let refusals: Vec<String> = join_all(asks).await.into_iter().filter_map(Result::err).collect();
+    let refusals: Vec<String> =
+        join_all(checks).await.into_iter().filter_map(Result::err).collect();
     match refusals.is_empty() {
         true => Ok(()),
         false => Err(format!("{} Nothing was changed.", refusals.join(" "))),

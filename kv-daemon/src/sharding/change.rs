@@ -1,9 +1,9 @@
 //! Changes the shard map at the request of an operator.
 //!
-//! Any node can do this. It fetches the newest map, applies the change, and sends the result to the
-//! coordinator (the cluster that orders all map changes). The coordinator's log accepts only one
-//! map for each epoch, so if another change came first, the node starts over. The slots then move
-//! by themselves ([`super::import`]).
+//! Any node can change the map. The node fetches the newest map, applies the change, and sends the
+//! result to the coordinator (the cluster that orders all map changes). The coordinator's log
+//! accepts only one map for each epoch (version number), so if another change came first, the node
+//! starts over. The slots (groups of keys) then move in the background ([`super::import`]).
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +20,11 @@ use kv_service::sharding::Report;
 /// The name that a cluster without `--cluster-name` gets when a second cluster is added.
 const DEFAULT_CLUSTER_NAME: &str = "cluster-1";
 
-/// How long each of the other clusters may take to install a new map. A slower cluster gets the map
-/// later, when it polls the others for their status reports.
+/// How long to wait for each of the other clusters to install a new map. A slower cluster gets the
+/// map later, when it polls the others for their status reports.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The pause before a cluster is asked for a report again.
+/// The pause before a cluster is asked for a status report again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// What an operator wants to change.
@@ -33,7 +33,9 @@ pub enum MapChange {
     Members(Change),
     /// Remove a member that is lost for good, together with its keys.
     Forget(MemberId),
+    /// Cancel the planned slot moves.
     Cancel,
+    /// Pause slot moves (`true`) or resume them (`false`).
     Pause(bool),
     /// The speed limit in bytes per second; 0 for none.
     Limit(u64),
@@ -42,7 +44,7 @@ pub enum MapChange {
 }
 
 /// A change that was made.
-pub struct Changed {
+pub struct ChangedMap {
     pub map: ShardMap,
     /// False if the change left the map as it was.
     pub is_new: bool,
@@ -97,11 +99,11 @@ pub async fn change_map(
     serving: &Serving,
     change: MapChange,
     deadline: Instant,
-) -> Result<Changed, Failure> {
+) -> Result<ChangedMap, Failure> {
     let mut current = match serving.store.ownership() {
         Some(ownership) => {
             // Refuse if this cluster is a copy of the real member, for example one restored from a
-            // backup. It could otherwise create a conflicting map for the next epoch.
+            // backup. The copy could otherwise create a conflicting map for the next epoch.
             if let Some(me) = ownership.shard_map().member(ownership.cluster())
                 && clusters::raft_cluster_at(node, me).await.is_some_and(|it| it != serving.cluster)
             {
@@ -127,7 +129,7 @@ pub async fn change_map(
     };
     loop {
         let failure = match try_change(node, &current, &change, deadline).await {
-            Ok(map) => return Ok(Changed { is_new: map != current, map }),
+            Ok(map) => return Ok(ChangedMap { is_new: map != current, map }),
             Err(failure) => failure,
         };
         let newest = newest_map(node, current.clone()).await;
@@ -154,6 +156,8 @@ pub fn newest_of<'a>(mut known: ShardMap, reports: impl Iterator<Item = &'a Repo
     known
 }
 
+/// Applies `change` to `current`, and sends the result to the coordinator and then to all other
+/// clusters.
 async fn try_change(
     node: &KvNode,
     current: &ShardMap,
@@ -164,7 +168,7 @@ async fn try_change(
     if let MapChange::Forget(lost) = change {
         record_completed_moves(node, &mut base, lost).await?;
     }
-    // Assigning slots to many members is slow, so it is not done on this thread.
+    // Assigning slots to many members is slow, so that work runs on a thread for blocking tasks.
     let next = tokio::task::spawn_blocking(move || planned.apply(base)).await;
     let next = next.map_err(|error| refused(error.to_string()))?.map_err(refused)?;
     let is_forgotten =
@@ -185,8 +189,9 @@ async fn try_change(
     Ok(next)
 }
 
-/// Gives a cluster that is about to be added the current map, in which it owns nothing. It accepts
-/// the map only if it has no keys, and from then on it stores no keys until it gets slots.
+/// Gives a cluster that is about to be added the current map, in which it owns nothing. The new
+/// cluster accepts the map only if it stores no keys, and then refuses to store any until it gets
+/// slots.
 async fn admit(
     node: &KvNode,
     member: &Member,
@@ -201,7 +206,7 @@ async fn admit(
              --carp"
                 .to_owned(),
         )),
-        // The cluster was started with the map `next`, so it needs no other.
+        // The cluster was started with the map `next`, so it does not need the current map.
         Some(report) if report.shard_map().as_ref() == Some(next) => Ok(()),
         _ => {
             set_map(node, member, current, deadline).await.map_err(|failure| match failure.reason {
@@ -212,13 +217,14 @@ async fn admit(
     }
 }
 
+/// Checks the URLs of a cluster that is about to be added, and fetches its status report.
 async fn report_of_new_member(
     node: &KvNode,
     member: &Member,
     known: Epoch,
 ) -> Result<Option<Report>, Failure> {
     let refuse = |why: String| refused(format!("cluster {} cannot be added: {why}", member.id));
-    check_scheme(member, node.tls.clients).map_err(refuse)?;
+    check_scheme(member, node.tls.is_used_by_clients).map_err(refuse)?;
     let hint =
         "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
     clusters::report(node, member, known).await.map_err(|why| refuse(format!("{why}; {hint}")))
@@ -236,8 +242,8 @@ fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
 }
 
 /// Records all completed moves in `map` before the cluster `lost` is forgotten. Slots that have
-/// already left `lost` must stay with the clusters that now hold their keys. Other clusters may be
-/// lost too, so this waits for their reports only as long as an election may take.
+/// already left `lost` must stay with the clusters that now hold their keys. Other clusters might
+/// be lost too, so this function waits for their reports only long enough for an election.
 async fn record_completed_moves(
     node: &KvNode,
     map: &mut ShardMap,
@@ -263,8 +269,8 @@ async fn record_completed_moves(
 }
 
 /// Checks that a member has no slots, and that none are on their way to it. The map alone does not
-/// show that, because it records moves only after they have happened. A member that is to be
-/// forgotten must be down.
+/// show that, because it records moves only after they have happened. If the member is to be
+/// forgotten (removed with its keys), checks instead that it does not answer or has no map.
 async fn check_removal(
     node: &KvNode,
     member: &Member,
@@ -274,8 +280,8 @@ async fn check_removal(
 ) -> Result<(), Failure> {
     let id = &member.id;
     if !is_forgotten {
-        // Send the member the current map, so that it begins no more imports. If it has a newer map
-        // or does not answer, the report shows that.
+        // Send the member the current map, so that it stops taking slots from other clusters. If
+        // the member has a newer map or does not answer, the report shows that.
         let _ = set_map(node, member, current, deadline).await;
     }
     let mut report = clusters::report(node, member, current.epoch()).await;

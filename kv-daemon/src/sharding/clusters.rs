@@ -11,7 +11,7 @@ use kv_service::call::Forwarded;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
 
-/// How long a node may take to send a status report on its cluster.
+/// How long to wait for a node's status report on its cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sends a request to one node of a cluster. After a failure, the next request goes to another
@@ -27,7 +27,7 @@ pub async fn ask(
     }
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote, member);
     let outcome = match remote.forward(id, urls, &request, deadline, deadline, 1).await.forwarded {
-        Forwarded::Answered(result) => return result.inspect_err(|_| remote.prefer_next(id)),
+        Forwarded::Answered(result) => return result.inspect_err(|_| remote.prefer_next_node(id)),
         Forwarded::NothingSent => Outcome::NotApplied,
         Forwarded::Broken => Outcome::Unknown,
     };
@@ -36,8 +36,8 @@ pub async fn ask(
 }
 
 /// Asks the nodes of a cluster for a report, until one answers. The report includes the cluster's
-/// map if that is newer than `known`. `None` if the cluster has no map. The error is a
-/// human-readable reason.
+/// map if the map is newer than the epoch (version number) `known`. Returns `None` if the cluster
+/// has no map. The error is a human-readable reason.
 pub async fn report(
     node: &KvNode,
     member: &Member,
@@ -59,8 +59,8 @@ pub async fn report(
 
 /// Checks that the URLs which a map lists under this cluster's name lead to this cluster. The check
 /// fails if this cluster was restored from a backup somewhere else, or if it was removed and
-/// another cluster took its name. Such a cluster must not take slots. The error is a human-readable
-/// reason.
+/// another cluster took its name. Such a cluster must not take over any keys. The error is a
+/// human-readable reason.
 pub async fn check_own_urls(node: &KvNode, me: &Member) -> Result<(), String> {
     let Member { id, urls, .. } = me;
     match raft_cluster_at(node, me).await {
@@ -76,7 +76,7 @@ pub async fn check_own_urls(node: &KvNode, me: &Member) -> Result<(), String> {
     }
 }
 
-/// The id of the Raft cluster that answers at the URLs of a member.
+/// The id of the Raft cluster that answers at the URLs of a member; `None` if no node answers.
 pub async fn raft_cluster_at(node: &KvNode, member: &Member) -> Option<ClusterId> {
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote, member);
     let request = ShardRequest::Report { known: Epoch(u64::MAX) }.into();
@@ -96,7 +96,7 @@ pub async fn reports<'a>(
     members: impl IntoIterator<Item = &'a Member>,
     known: Epoch,
 ) -> Vec<Result<Report, String>> {
-    let asks: Vec<_> = members.into_iter().map(|member| report(node, member, known)).collect();
+    let requests: Vec<_> = members.into_iter().map(|member| report(node, member, known)).collect();
     let require_map = |report: Option<Report>| report.ok_or("it has no shard map".to_owned());
-    join_all(asks).await.into_iter().map(|report| report.and_then(require_map)).collect()
+    join_all(requests).await.into_iter().map(|report| report.and_then(require_map)).collect()
 }

@@ -1,5 +1,6 @@
-//! Moves slots to this cluster while this node leads. `kv_service::sharding::importer` decides what
-//! to do; this file carries out the steps, and logs them.
+//! Moves slots (groups of keys) to this cluster while this node leads.
+//! `kv_service::sharding::importer` decides what to do; this file carries out the steps, and logs
+//! them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 /// retried. A request to the source cluster is retried on another of its nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long fetching or committing a piece may take. A piece may contain a very large value, and
+/// The timeout for fetching or committing a piece. A piece can contain a very large value, and
 /// for one piece of each move the source has to scan all its keys.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -38,15 +39,17 @@ pub async fn run(node: Arc<KvNode>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (mut importer, mut input) = (Importer::new(Sizes::default()), Input::Done);
         let mut last_problem = None;
-        while !node.is_stopping() && serving.store.map_epoch().is_some() && leads(serving) {
+        while !node.is_stopping() && serving.store.map_epoch().is_some() && is_ready_leader(serving)
+        {
             let store = serving.store.view();
             let step = importer.step(serving.handle.now(), &store, input);
             log_problem(&store, &mut last_problem);
-            // Drop the view now: while it exists, each write has to copy a part of the store.
+            // Drop this read-only copy of the store now. While the copy exists, each write has to
+            // copy a part of the store.
             drop(store);
             if let Some(pause) = importer.take_freeze_duration() {
                 log::debug!("writes to the slots have waited for up to {pause:?}");
-                node.sharding.pauses.observe(pause);
+                node.sharding.write_pauses.observe(pause);
             }
             input = match step {
                 Step::Propose(command) => propose(&node, serving, command).await,
@@ -60,7 +63,7 @@ pub async fn run(node: Arc<KvNode>) {
     }
 }
 
-fn leads(serving: &Serving) -> bool {
+fn is_ready_leader(serving: &Serving) -> bool {
     let status = serving.handle.status();
     status.core.ready && !status.restoring
 }
@@ -108,8 +111,9 @@ async fn ask(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
             log::debug!("{id}: copy");
             timeout = PIECE_TIMEOUT;
         }
-        // Ask a different node each time, because any one node may lag behind.
-        ShardRequest::Outcome(_) => node.sharding.remote.prefer_next(&source.id),
+        // Ask a different node each time: a node that lags behind does not know the outcome of the
+        // move yet.
+        ShardRequest::Outcome(_) => node.sharding.remote.prefer_next_node(&source.id),
         ShardRequest::Report { .. } => {}
     }
     match clusters::ask(node, source, request.into(), Instant::now() + timeout).await {

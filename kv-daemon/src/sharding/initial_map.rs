@@ -16,8 +16,8 @@ pub struct InitialMap {
 impl InitialMap {
     /// Reads the file. The error is a human-readable reason.
     pub fn read(path: &Path, me: &MemberId) -> Result<InitialMap, String> {
-        let shown = path.display();
-        let failed = |why: String| format!("--carp {shown}: {why}");
+        let path_text = path.display();
+        let failed = |why: String| format!("--carp {path_text}: {why}");
         let length = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?.len();
         if (JSON_BYTES_MAX as u64) < length {
             return Err(failed(ShardMapError::TooLong { length: length as usize }.to_string()));
@@ -31,7 +31,7 @@ impl InitialMap {
                 members.join(", ")
             )));
         }
-        Ok(InitialMap { path: shown.to_string(), text })
+        Ok(InitialMap { path: path_text.to_string(), text })
     }
 
     /// Returns the map to propose when `current` is the map in the log.

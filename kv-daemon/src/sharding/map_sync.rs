@@ -1,10 +1,11 @@
 //! Keeps the shard map of this cluster up to date.
 //!
 //! Every node of the cluster runs [`run`], which notices when the map in the log has changed. The
-//! leader also asks the other clusters for reports. If one of them has a newer map, the leader
-//! proposes that map. The leader of the coordinator cluster also proposes maps that record
-//! completed moves (`Report::next_map`). The store decides whether a map is accepted. If the store
-//! refuses a map, the reason is logged once.
+//! leader also asks the other clusters for status reports. If one of those clusters has a newer
+//! map, the leader proposes that map. The coordinator is the cluster that orders all map changes.
+//! Its leader also proposes maps that record completed moves of slots (groups of keys)
+//! (`Report::next_map`). The store decides whether a map is accepted. If the store refuses a map,
+//! the reason is logged once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,13 +23,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How often a store without a map is checked for one. Most clusters never get one.
 const NO_MAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the leader asks all other clusters for reports. With a longer interval, a cluster that
-/// has missed a map takes longer to get it.
+/// has missed a map takes longer to get that map.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval while slots move. The coordinator then polls the destination clusters, and the
 /// other clusters poll the coordinator. With a longer interval, more requests are redirected or
 /// forwarded.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a read barrier or a proposal may take. After that the next round tries again.
+/// The timeout for a read barrier or a proposal. After a timeout, the next poll tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(node: Arc<KvNode>) {
@@ -39,7 +40,7 @@ pub async fn run(node: Arc<KvNode>) {
         *last = if is_due { Some(Instant::now()) } else { *last };
         is_due
     };
-    let mut proposer = Proposer { node: &node, serving, refused: None };
+    let mut proposer = Proposer { node: &node, serving, last_refusal: None };
     let mut is_initial_map_done = false;
     while !node.is_stopping() {
         let has_map = serving.store.map_epoch().is_some();
@@ -47,25 +48,26 @@ pub async fn run(node: Arc<KvNode>) {
         if let Some(ownership) = serving.store.ownership() {
             node.sharding.set_current_map(&ownership);
         }
-        if !serving.handle.status().leads() || !is_due(&mut polled_at, MOVING_POLL_INTERVAL) {
+        if !serving.handle.status().is_leader() || !is_due(&mut polled_at, MOVING_POLL_INTERVAL) {
             continue;
         }
-        let asks_all = is_due(&mut polled_all_at, POLL_INTERVAL);
-        if asks_all && !is_initial_map_done {
+        let should_poll_all = is_due(&mut polled_all_at, POLL_INTERVAL);
+        if should_poll_all && !is_initial_map_done {
             is_initial_map_done = proposer.propose_initial_map().await;
         }
         let Some(ownership) = serving.store.ownership() else { continue };
-        let others = if asks_all {
+        let others = if should_poll_all {
             ownership.others().collect()
         } else {
             clusters_to_poll_often(&ownership)
         };
         let reports = clusters::reports(&node, others, ownership.shard_map().epoch()).await;
         let reports: Vec<Report> = reports.into_iter().flatten().collect();
-        // Read the ownership again: it may have changed while the clusters were asked.
+        // Read this cluster's map and slots again, because they might have changed while the
+        // clusters were asked.
         let ownership = serving.store.ownership().unwrap_or(ownership);
         let Some(map) = Report::next_map(&ownership, &reports) else { continue };
-        // The new map adds a member with our name, but that may be a different cluster.
+        // If the new map adds a member with our name, check that this member really is our cluster.
         if let Some(me) = map.member(ownership.cluster()).filter(|_| !ownership.is_member())
             && let Err(why) = clusters::check_own_urls(&node, me).await
         {
@@ -80,11 +82,11 @@ pub async fn run(node: Arc<KvNode>) {
 /// destinations of the moves; on any other cluster, the coordinator.
 fn clusters_to_poll_often(ownership: &Ownership) -> Vec<&Member> {
     let (map, moves) = (ownership.shard_map(), ownership.shard_map().moves());
-    let has_news = |other: &&Member| match map.coordinator().id == *ownership.cluster() {
+    let should_poll = |other: &&Member| match map.coordinator().id == *ownership.cluster() {
         true => moves.iter().any(|it| it.to == other.id),
         false => !moves.is_empty() && other.id == map.coordinator().id,
     };
-    ownership.others().filter(has_news).collect()
+    ownership.others().filter(should_poll).collect()
 }
 
 /// Proposes maps to the log of this cluster.
@@ -92,15 +94,16 @@ struct Proposer<'a> {
     node: &'a KvNode,
     serving: &'a Serving,
     /// Why the last map was refused, and the revision of the store at that time.
-    refused: Option<(MapRefused, u64)>,
+    last_refusal: Option<(MapRefused, u64)>,
 }
 
 impl Proposer<'_> {
     /// Proposes the map of `--carp` if this cluster has none, or is the coordinator and has an
-    /// older one. Returns `false` if this has to be tried again.
+    /// older one. Returns `false` if the caller has to try again later.
     async fn propose_initial_map(&mut self) -> bool {
         let (sharding, store) = (&self.node.sharding, &self.serving.store);
-        let Some((initial_map, me)) = sharding.initial_map.as_ref().zip(sharding.name.as_ref())
+        let Some((initial_map, me)) =
+            sharding.initial_map.as_ref().zip(sharding.cluster_name.as_ref())
         else {
             return true;
         };
@@ -108,9 +111,9 @@ impl Proposer<'_> {
         if self.serving.handle.read_barrier(Some(Instant::now() + TIMEOUT)).await.is_err() {
             return false;
         }
-        // A map that was refused because of the stored keys would be refused again until they
-        // change.
-        if let Some((MapRefused::HoldsKeys { .. }, revision)) = &self.refused
+        // If the map was refused because of the stored keys, do not try again until the store
+        // changes.
+        if let Some((MapRefused::HoldsForeignKeys { .. }, revision)) = &self.last_refusal
             && *revision == store.revision()
         {
             return false;
@@ -119,21 +122,23 @@ impl Proposer<'_> {
         if let Some(ownership) = &ownership {
             if ownership.cluster() != me {
                 let (ours, theirs) = (ownership.cluster().clone(), me.clone());
-                return self.refuse(&source, MapRefused::OtherName { ours, theirs });
+                return self.record_refusal(&source, MapRefused::WrongClusterName { ours, theirs });
             }
             if ownership.shard_map().coordinator().id != *me {
                 return true;
             }
         }
         match initial_map.map_to_propose(ownership.as_ref().map(|it| it.shard_map())) {
-            // The map has changed since the file was written, as it does with every move.
+            // The map has changed since the file was written (every move changes the map), so
+            // ignore the file.
             Err(ShardMapError::OlderEpoch { .. }) => true,
-            Err(fault) => self.refuse(&source, MapRefused::Invalid(fault)),
+            Err(fault) => self.record_refusal(&source, MapRefused::Invalid(fault)),
             Ok(map) => self.propose(me, map, &source).await,
         }
     }
 
-    /// Proposes a map. Returns `false` if it was not installed, but a later attempt may succeed.
+    /// Proposes a map. Returns `false` if the map was not installed but a later attempt might
+    /// succeed.
     async fn propose(&mut self, me: &MemberId, map: ShardMap, source: &str) -> bool {
         // First check the map against a read-only copy of the store. Otherwise a map that is
         // refused would be written to the log every second.
@@ -144,7 +149,7 @@ impl Proposer<'_> {
             Ok(Ok(None) | Err(MapRefused::Invalid(ShardMapError::OlderEpoch { .. }))) => {
                 return true;
             }
-            Ok(Err(refused)) => return self.refuse(source, refused),
+            Ok(Err(refused)) => return self.record_refusal(source, refused),
             Err(_) => return false,
         }
         let (epoch, left) = (map.epoch(), map.slots_left());
@@ -168,15 +173,16 @@ impl Proposer<'_> {
     /// Logs that a map is refused, unless the previous refusal had the same reason (ignoring key
     /// counts). Returns whether the refusal is final. A refusal because of stored keys is not
     /// final, because those keys may be deleted later.
-    fn refuse(&mut self, source: &str, reason: MapRefused) -> bool {
-        let holds_keys = |reason: &MapRefused| matches!(reason, MapRefused::HoldsKeys { .. });
+    fn record_refusal(&mut self, source: &str, reason: MapRefused) -> bool {
+        let holds_keys =
+            |reason: &MapRefused| matches!(reason, MapRefused::HoldsForeignKeys { .. });
         let is_same =
             |last: &MapRefused| *last == reason || holds_keys(last) && holds_keys(&reason);
-        if !self.refused.as_ref().is_some_and(|(last, _)| is_same(last)) {
+        if !self.last_refusal.as_ref().is_some_and(|(last, _)| is_same(last)) {
             log::warn!("the shard map from {source} is refused, the old one stays: {reason}");
         }
         let is_final = !holds_keys(&reason);
-        self.refused = Some((reason, self.serving.store.revision()));
+        self.last_refusal = Some((reason, self.serving.store.revision()));
         is_final
     }
 }

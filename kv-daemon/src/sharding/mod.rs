@@ -9,9 +9,10 @@
 //! - [`acceptance`] asks the other clusters whether they would accept a first map.
 //! - [`change`] changes the map for an operator.
 //! - [`map_sync`] notices new maps in the log. On the leader, it also brings newer maps of other
-//!   clusters into the log, and publishes the slots that have moved.
+//!   clusters into the log, and records completed slot moves in the map.
 //! - [`import`] moves slots to this cluster.
-//! - [`clusters`] asks any member of the map, and [`remote`] sends the requests to other clusters.
+//! - [`clusters`] sends requests to any cluster in the map, and [`remote`] sends the requests to
+//!   other clusters.
 //! - [`scatter`] lists the keys of all clusters.
 
 pub mod acceptance;
@@ -48,17 +49,18 @@ const SCATTERS_MAX: usize = 16;
 #[derive(Debug)]
 pub struct ShardingState {
     /// The name of this node's cluster, from `--cluster-name`.
-    pub name: Option<MemberId>,
+    pub cluster_name: Option<MemberId>,
     pub initial_map: Option<InitialMap>,
     pub remote: RemoteClusters,
     /// Counts requests forwarded to other clusters.
     pub forwarded: AtomicU64,
-    /// Counts clients that were told to ask another cluster.
-    pub misdirected: AtomicU64,
+    /// Counts requests that were answered with a redirect to another cluster.
+    pub redirected: AtomicU64,
     /// Counts requests that had to wait because their keys were moving.
-    pub held: AtomicU64,
-    /// For each move that this node has completed, the longest time that writes may have waited.
-    pub pauses: Histogram,
+    pub delayed_by_moves: AtomicU64,
+    /// For each move that this node has completed, the longest time that a write to the moving
+    /// slots might have waited.
+    pub write_pauses: Histogram,
     /// The epoch (version number) of the current shard map; 0 if there is no map.
     epoch: watch::Sender<u64>,
     /// The current map and those before it, the newest last.
@@ -69,19 +71,19 @@ pub struct ShardingState {
 impl ShardingState {
     /// Creates the state from the node's startup settings.
     pub fn new(
-        name: Option<MemberId>,
+        cluster_name: Option<MemberId>,
         initial_map: Option<InitialMap>,
         tls: Option<Arc<ClientTls>>,
         remote_requests_max: usize,
     ) -> ShardingState {
         ShardingState {
-            name,
+            cluster_name,
             initial_map,
             remote: RemoteClusters::new(tls, remote_requests_max),
             forwarded: AtomicU64::new(0),
-            misdirected: AtomicU64::new(0),
-            held: AtomicU64::new(0),
-            pauses: Histogram::default(),
+            redirected: AtomicU64::new(0),
+            delayed_by_moves: AtomicU64::new(0),
+            write_pauses: Histogram::default(),
             epoch: watch::channel(0).0,
             recent_maps: Mutex::default(),
             scatter_permits: Semaphore::new(SCATTERS_MAX),

@@ -1,10 +1,10 @@
 //! Sends requests to other clusters. Any node of the other cluster can answer. A forwarded request
-//! that may have been received is never sent again.
+//! that might have been received is never sent again.
 //!
 //! The request is `POST /carp/ask`, with a body encoded by `kv_service::codec`. The response
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
 //! little-endian. The header `KV-Forwarded` counts how often the request was forwarded, and
-//! `KV-Time-Left-Ms` is the time that is left until its deadline. The response header
+//! `KV-Time-Left-Ms` is the time that is left until the request's deadline. The response header
 //! `KV-Raft-Cluster` has the id of the Raft cluster that answered.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,8 @@ pub static RAFT_CLUSTER: HeaderName = HeaderName::from_static("kv-raft-cluster")
 #[derive(Debug)]
 pub struct RemoteAnswer {
     pub forwarded: Forwarded,
-    /// The epoch of that cluster's shard map, if it answered and has a map.
+    /// The epoch (version number) of that cluster's shard map, if the cluster answered and has a
+    /// map.
     pub epoch: Option<u64>,
     /// The id of that Raft cluster, if it answered.
     pub raft_cluster: Option<u64>,
@@ -74,9 +75,9 @@ impl RemoteClusters {
         let mut call = Call::new(Method::POST, ASK_PATH);
         call.body = add_checksum(&encode_request(request));
         call.headers.insert(&FORWARDED, HeaderValue::from(u16::from(hops)));
-        let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let left = u64::try_from(left).unwrap_or(u64::MAX);
-        call.headers.insert(&TIME_LEFT, HeaderValue::from(left));
+        let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
+        call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
         for (position, url) in self.urls_in_order(cluster, urls) {
             let (mut epoch, mut raft_cluster) = (None, None);
             let forwarded = match self.exchange(&url, &call, give_up_at).await {
@@ -94,8 +95,8 @@ impl RemoteClusters {
                 }
             };
             match forwarded {
-                // A host that drops packets may have used up the whole timeout. The next request
-                // must then try another host first.
+                // The whole timeout is used up, perhaps by a host that drops packets. So the next
+                // request must try another host first.
                 Forwarded::NothingSent if give_up_at <= Instant::now() => {
                     self.prefer(cluster, position + 1);
                 }
@@ -129,7 +130,7 @@ impl RemoteClusters {
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.
-    pub fn prefer_next(&self, cluster: &MemberId) {
+    pub fn prefer_next_node(&self, cluster: &MemberId) {
         let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
         *preferred.entry(cluster.clone()).or_default() += 1;
     }
@@ -147,7 +148,7 @@ impl RemoteClusters {
     }
 
     /// The URLs with their positions, beginning with the preferred one. URLs that are not valid are
-    /// left out, since the map may contain anything.
+    /// left out, since the shard map can contain any text.
     fn urls_in_order(&self, cluster: &MemberId, urls: &[String]) -> Vec<(usize, ServerUrl)> {
         let preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
         let first = preferred.get(cluster).copied().unwrap_or(0);
@@ -171,8 +172,8 @@ fn result_of(reply: Reply) -> Forwarded {
         return result.map_or(Forwarded::Broken, Forwarded::Answered);
     }
     // A node answers with a status other than 200 only if it has not started to work on the
-    // request. An answer without `KV-Served-By` is from a proxy, which may have forwarded the
-    // request before it failed.
+    // request. An answer without `KV-Served-By` is from a proxy, which might have forwarded the
+    // request before the failure.
     match reply.header(&SERVED_BY) {
         Some(_) => Forwarded::NothingSent,
         None => Forwarded::Broken,
@@ -217,8 +218,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_beyond_the_limit_opens_no_connection() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let url: ServerUrl = silent.local_addr().unwrap().to_string().parse().unwrap();
+        let silent_listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url: ServerUrl = silent_listener.local_addr().unwrap().to_string().parse().unwrap();
         let (remote, call) = (RemoteClusters::new(None, 1), Call::get("/"));
         let ask = |ms| remote.exchange(&url, &call, Instant::now() + Duration::from_millis(ms));
         let second = tokio::select! {
@@ -231,7 +232,7 @@ mod tests {
 
     /// Regression: a cluster looked dead as long as its first host did not accept connections.
     #[tokio::test]
-    async fn after_a_host_has_taken_all_the_time_the_next_one_is_asked_first() {
+    async fn after_a_host_has_timed_out_the_next_one_is_asked_first() {
         // Without a permit, a request waits for its deadline before anything is sent.
         let (remote, cluster) = (RemoteClusters::new(None, 0), MemberId::new("b").unwrap());
         let urls = ["http://127.0.0.1:1", "http://127.0.0.1:2"].map(str::to_owned);
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_error_of_a_node_shows_that_the_request_was_not_started() {
+    fn an_http_error_means_nothing_was_sent_only_if_it_is_from_a_node_and_not_a_proxy() {
         let failed = |from_node| result_of(reply(StatusCode::BAD_GATEWAY, Bytes::new(), from_node));
         assert_eq!(failed(true), Forwarded::NothingSent);
         assert_eq!(failed(false), Forwarded::Broken);

@@ -1,13 +1,13 @@
 //! Lists and deletes keys across all clusters of the shard map (scatter-gather).
 //!
 //! For a list, each cluster is asked for its keys, page by page, and the pages are merged. Each
-//! page says which slots it covers. If the pages do not cover each slot exactly once, because slots
-//! have moved in between, the list starts over. So it is either complete, without any key twice, or
-//! it fails. It fails if
+//! page says which slots (groups of keys) it covers. If the pages do not cover each slot exactly
+//! once, because slots have moved in between, the list starts over. So a list that succeeds has
+//! every key exactly once. A list fails if
 //!
 //! - a cluster cannot be reached within [`LEADER_WAIT_MAX`], or answers with an error;
-//! - a cluster still has no shard map after that time, and so may hold keys of any slot;
-//! - some slots are missing until the deadline. For example, they may be in a cluster that only a
+//! - a cluster still has no shard map after that time, and so can hold keys of any slot;
+//! - some slots are missing until the deadline. For example, they might be in a cluster that only a
 //!   newer shard map lists.
 
 use std::collections::VecDeque;
@@ -48,11 +48,11 @@ pub async fn list(
     let Ok(_permit) = node.sharding.scatter_permits.try_acquire() else {
         return Err(Failure::without_outcome(Reason::Busy));
     };
-    Ok(list_covering_all(node, serving, &query, level, deadline, origin).await?.0)
+    Ok(list_with_slot_digests(node, serving, &query, level, deadline, origin).await?.0)
 }
 
 /// Like [`list`]. Also returns, for each cluster, a digest of the slots that it served.
-async fn list_covering_all(
+async fn list_with_slot_digests(
     node: &KvNode,
     serving: &Serving,
     query: &ListQuery,
@@ -88,26 +88,33 @@ pub async fn delete(
     deadline: Instant,
     origin: RequestOrigin,
 ) -> Result<(u64, u64), Failure> {
-    let with = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
+    let with_outcome = |outcome| move |failure| Failure { outcome: Some(outcome), ..failure };
     let serving = node.wait_for_raft(deadline).await.map_err(Failure::without_outcome)?;
-    // This list only shows which slots each cluster serves; its keys do not matter.
+    // This list request only finds out which slots each cluster serves. The listed keys are
+    // ignored.
     let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
     let level = ReadLevel::Linearizable;
-    let slots_of_clusters = || list_covering_all(node, serving, &query, level, deadline, origin);
-    let (_, mut before) = slots_of_clusters().await.map_err(with(Outcome::NotApplied))?;
-    let mut sum = 0;
+    let slots_of_clusters =
+        || list_with_slot_digests(node, serving, &query, level, deadline, origin);
+    let (_, mut slots_before) =
+        slots_of_clusters().await.map_err(with_outcome(Outcome::NotApplied))?;
+    let mut deleted_total = 0;
     loop {
         let round = delete_in_each_cluster(node, &request, deadline, origin).await;
-        let (deleted, revision) =
-            if sum == 0 { round? } else { round.map_err(with(Outcome::Unknown))? };
-        sum += deleted;
-        let (_, after) = slots_of_clusters().await.map_err(with(Outcome::Unknown))?;
-        if after == before {
-            return Ok((sum, revision));
+        let (deleted, revision) = if deleted_total == 0 {
+            round?
+        } else {
+            round.map_err(with_outcome(Outcome::Unknown))?
+        };
+        deleted_total += deleted;
+        let (_, slots_after) = slots_of_clusters().await.map_err(with_outcome(Outcome::Unknown))?;
+        if slots_after == slots_before {
+            return Ok((deleted_total, revision));
         }
         // Keys may have moved to a cluster that had already done its delete, so delete again. Drop
-        // the retry key, or the clusters would only repeat their earlier answers.
-        (before, request) = (after, request.with_retry_key(None));
+        // the retry key (`Idempotency-Key`), or the clusters would only repeat their earlier
+        // answers.
+        (slots_before, request) = (slots_after, request.with_retry_key(None));
     }
 }
 
@@ -122,24 +129,26 @@ async fn delete_in_each_cluster(
         Failure { reason: Reason::Invalid { why }, outcome: Some(Outcome::Unknown) }
     };
     let own = node.serve_request(request.clone(), deadline, origin).await?;
-    let (mut sum, revision) = deleted(&own).ok_or_else(invalid)?;
+    let (mut deleted_total, revision) = deleted_count_and_revision(&own).ok_or_else(invalid)?;
     let ownership = node.serving().and_then(|serving| serving.store.ownership());
     let others: Vec<&Member> = ownership.iter().flat_map(|ownership| ownership.others()).collect();
     for Member { id, urls, .. } in others {
         let (remote, hops) = (&node.sharding.remote, origin.hops.saturating_add(1));
         match remote.forward(id, urls, request, deadline, deadline, hops).await.forwarded {
-            Forwarded::Answered(Ok(answer)) => sum += deleted(&answer).ok_or_else(invalid)?.0,
+            Forwarded::Answered(Ok(answer)) => {
+                deleted_total += deleted_count_and_revision(&answer).ok_or_else(invalid)?.0
+            }
             Forwarded::Answered(Err(_)) | Forwarded::NothingSent | Forwarded::Broken => {
                 let reason = Reason::Unreachable { cluster: id.clone() };
                 return Err(Failure { reason, outcome: Some(Outcome::Unknown) });
             }
         }
     }
-    Ok((sum, revision))
+    Ok((deleted_total, revision))
 }
 
 /// How many keys a transaction with a single delete has deleted, and the revision after it.
-pub fn deleted(answer: &Answer) -> Option<(u64, u64)> {
+pub fn deleted_count_and_revision(answer: &Answer) -> Option<(u64, u64)> {
     match answer {
         Answer::Transaction(TransactionResult { revision, operations, .. }) => match operations[..]
         {
@@ -159,7 +168,7 @@ struct Scatter<'a> {
     level: ReadLevel,
     origin: RequestOrigin,
     deadline: Instant,
-    /// The highest epoch of the shard maps of the clusters that have answered.
+    /// The highest epoch (version number) of the shard maps of the clusters that have answered.
     newest_epoch: &'a AtomicU64,
 }
 
@@ -191,8 +200,8 @@ impl Scatter<'_> {
         let first_pages = remotes.into_iter().map(|remote| self.first_page(remote, limit));
         let mut clusters = try_join_all(first_pages).await?;
         let digests: Vec<u64> = clusters.iter().map(|cluster| cluster.slots_digest).collect();
-        let all_slots = self.ownership.as_ref().map_or(0, |it| it.digest_of_all_slots());
-        if digests.iter().copied().fold(0, u64::wrapping_add) != all_slots {
+        let expected_digest = self.ownership.as_ref().map_or(0, |it| it.digest_of_all_slots());
+        if digests.iter().copied().fold(0, u64::wrapping_add) != expected_digest {
             return Ok(None);
         }
 
@@ -216,12 +225,13 @@ impl Scatter<'_> {
                     (cluster.items, cluster.next) = (items.into(), next);
                 }
             }
-            let heads = clusters.iter_mut().filter(|cluster| !cluster.items.is_empty());
+            let clusters_with_items =
+                clusters.iter_mut().filter(|cluster| !cluster.items.is_empty());
             let in_order = |a: &&mut ClusterKeys, b: &&mut ClusterKeys| {
                 let order = a.items[0].0.cmp(&b.items[0].0);
                 if self.query.reverse { order.reverse() } else { order }
             };
-            let Some(first) = heads.min_by(in_order) else { break };
+            let Some(first) = clusters_with_items.min_by(in_order) else { break };
             let value_length = first.items[0].1.value.len();
             let is_full = listed.items.len() == self.query.limit as usize
                 || LIST_BYTES_MAX < bytes + value_length;
@@ -273,8 +283,8 @@ impl Scatter<'_> {
                     });
                 }
                 Forwarded::Answered(answer) if epoch.is_some() => return into_listed(answer),
-                // That cluster has no shard map. It may be about to receive ours, so it is asked
-                // again until `give_up_at`.
+                // That cluster has no shard map. That cluster might be about to receive our map, so
+                // ask it again until `give_up_at`.
                 Forwarded::Answered(_) if give_up_at <= Instant::now() => {
                     let reason = Reason::MapMissing { cluster: id.clone() };
                     return Err(Failure::without_outcome(reason));

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use kv_service::store::Store;
 
 /// How long a copy is kept. A watch that still needs the copy after that time ends.
-const KEPT_FOR: Duration = Duration::from_secs(1);
+const RETENTION: Duration = Duration::from_secs(1);
 
-/// Each history with the time of its compaction, oldest first.
+/// Each copy of the history with the time of the compaction, oldest first.
 #[derive(Debug, Default)]
 pub struct CompactedHistory(Mutex<VecDeque<(Instant, Store)>>);
 
@@ -22,19 +22,19 @@ impl CompactedHistory {
 
     /// Finds a copy of the history that contains `revision` and was made no earlier than `since`.
     pub fn find(&self, revision: u64, since: Instant) -> Option<Store> {
-        let has_it =
+        let has_revision =
             |store: &Store| (store.oldest_revision()..=store.revision()).contains(&revision);
         self.lock()
             .iter()
-            .rfind(|(at, store)| since <= *at && has_it(store))
+            .rfind(|(at, store)| since <= *at && has_revision(store))
             .map(|(_, store)| store.clone())
     }
 
     pub fn drop_old(&self) {
         let mut kept = self.lock();
-        let count = kept.partition_point(|(at, _)| KEPT_FOR < at.elapsed());
+        let count = kept.partition_point(|(at, _)| RETENTION < at.elapsed());
         let _old: Vec<_> = kept.drain(..count).collect();
-        // Freeing the old copies takes a while, so it is not done under the lock.
+        // Freeing the old copies takes a while, so release the lock before they are dropped.
         drop(kept);
     }
 

@@ -1,7 +1,7 @@
 //! Finds the watches to wake when a key has changed.
 //!
 //! A watch of a single key is found by that key. A watch of a range is found by the longest prefix
-//! that all keys of the range share. So such a watch may also be woken for keys outside its range,
+//! that all keys of the range share. So such a watch can also be woken for keys outside its range,
 //! but never misses a key inside it.
 
 use std::cell::Cell;
@@ -20,7 +20,7 @@ use kv_service::request::EventId;
 struct Watchers {
     by_number: BTreeMap<u64, Arc<Signal>>,
     /// The batch of changes (`batch` in `Interests::wake`) for which these watches were last woken.
-    woken_in: Cell<Option<EventId>>,
+    last_woken_batch: Cell<Option<EventId>>,
 }
 
 /// All open watches, indexed by the key or key prefix that they watch.
@@ -31,7 +31,7 @@ pub struct Interests {
 }
 
 impl Interests {
-    pub fn add(&mut self, range: &KeyRange, number: u64, wake: Arc<Signal>) {
+    pub fn add(&mut self, range: &KeyRange, number: u64, signal: Arc<Signal>) {
         let watchers = match range.single_key() {
             Some(key) => self.keys.entry(key.clone()).or_default(),
             None => {
@@ -39,34 +39,36 @@ impl Interests {
                 self.prefixes.entry(prefix).or_default()
             }
         };
-        watchers.by_number.insert(number, wake);
+        watchers.by_number.insert(number, signal);
     }
 
     pub fn remove(&mut self, range: &KeyRange, number: u64) {
-        let without = |watchers: &mut Watchers| {
+        // Removes the watch, and returns whether no watch is left.
+        let remove_watch = |watchers: &mut Watchers| {
             watchers.by_number.remove(&number);
             watchers.by_number.is_empty()
         };
         match range.single_key() {
             Some(key) => {
-                if self.keys.get_mut(key).is_some_and(without) {
+                if self.keys.get_mut(key).is_some_and(remove_watch) {
                     self.keys.remove(key);
                 }
             }
             None => {
-                if self.prefixes.get_mut(range.common_prefix()).is_some_and(without) {
+                if self.prefixes.get_mut(range.common_prefix()).is_some_and(remove_watch) {
                     self.prefixes.remove(range.common_prefix());
                 }
             }
         }
     }
 
-    /// Wakes the watches whose range may contain this key. Changes are processed in batches, and
-    /// `batch` is the id at which the current batch starts. A watch wakes at most once per batch.
+    /// Wakes the watches whose range might contain this key. Changes are processed in batches, and
+    /// `batch` is the id of the first change in the current batch. A watch wakes at most once per
+    /// batch.
     pub fn wake(&self, key: &[u8], batch: EventId) {
         let wake = |watchers: &Watchers| {
-            if watchers.woken_in.replace(Some(batch)) != Some(batch) {
-                watchers.by_number.values().for_each(|wake| wake.raise(batch.revision));
+            if watchers.last_woken_batch.replace(Some(batch)) != Some(batch) {
+                watchers.by_number.values().for_each(|signal| signal.raise(batch.revision));
             }
         };
         if let Some(watchers) = self.keys.get(key) {
@@ -89,10 +91,10 @@ impl Interests {
     }
 
     pub fn wake_all(&self) {
-        for (_, wake) in
+        for (_, signal) in
             self.keys.values().chain(self.prefixes.values()).flat_map(|it| &it.by_number)
         {
-            wake.raise(0);
+            signal.raise(0);
         }
     }
 }
@@ -104,25 +106,25 @@ mod tests {
 
     use super::*;
 
-    fn was_woken(wake: &Signal) -> bool {
-        wake.raised().now_or_never().is_some()
+    fn was_woken(signal: &Signal) -> bool {
+        signal.raised().now_or_never().is_some()
     }
 
     #[test]
     fn a_watch_of_a_key_is_not_woken_by_longer_keys() {
         let mut interests = Interests::default();
-        let wake = Arc::new(Signal::default());
+        let signal = Arc::new(Signal::default());
         let range = KeyRange::of_key(b"a");
-        interests.add(&range, 1, Arc::clone(&wake));
+        interests.add(&range, 1, Arc::clone(&signal));
         interests.wake(b"ab", EventId::default());
-        assert!(!was_woken(&wake));
+        assert!(!was_woken(&signal));
         interests.wake(b"a", EventId::default());
-        assert!(was_woken(&wake));
+        assert!(was_woken(&signal));
         interests.wake(b"a", EventId::default());
-        assert!(!was_woken(&wake), "a watch wakes at most once per batch");
+        assert!(!was_woken(&signal), "a watch wakes at most once per batch");
         interests.remove(&range, 1);
         interests.wake(b"a", EventId::default());
-        assert!(!was_woken(&wake) && interests.keys.is_empty());
+        assert!(!was_woken(&signal) && interests.keys.is_empty());
     }
 
     fn any_key() -> impl Strategy<Value = Bytes> {
@@ -140,16 +142,16 @@ mod tests {
             let watches: Vec<_> = (0..)
                 .zip(ranges)
                 .map(|(number, (start, end))| {
-                    let (range, wake) = (KeyRange { start, end }, Arc::new(Signal::default()));
-                    interests.add(&range, number, Arc::clone(&wake));
-                    (range, wake)
+                    let (range, signal) = (KeyRange { start, end }, Arc::new(Signal::default()));
+                    interests.add(&range, number, Arc::clone(&signal));
+                    (range, signal)
                 })
                 .collect();
             let removed = removed.index(watches.len());
             interests.remove(&watches[removed].0, removed as u64);
             interests.wake(&key, EventId::default());
-            for (number, (range, wake)) in watches.iter().enumerate() {
-                let woken = was_woken(wake);
+            for (number, (range, signal)) in watches.iter().enumerate() {
+                let woken = was_woken(signal);
                 if number == removed {
                     prop_assert!(!woken);
                 } else if range.contains(&key) {

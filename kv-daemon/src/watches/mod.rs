@@ -1,8 +1,8 @@
 //! Tracks the open watches of this node, and wakes them when their keys change.
 //!
-//! A watch is a position in the history of the store ([`kv_service::watch::Watch`]), so it needs no
-//! queue here. One task looks at each change once, and wakes the watches whose range may contain
-//! the key. Each woken watch then reads the history itself. While there are no watches, the
+//! A watch is a position in the history of the store ([`kv_service::watch::Watch`]), so no events
+//! are queued for it. One task looks at each change once, and wakes the watches whose range might
+//! contain the key. Each woken watch then reads the history itself. While there are no watches, the
 //! overhead per write is one atomic load.
 
 mod compacted_history;
@@ -39,7 +39,7 @@ pub struct Watches {
     /// The counter that gives each watch a unique number.
     last_number: AtomicU64,
     /// Counts the calls of `end_all`. A watch has ended if this count has changed since it opened.
-    ended: AtomicU64,
+    end_all_calls: AtomicU64,
     /// For every change up to this revision, the affected watches have been woken.
     woken_up_to: AtomicU64,
     /// Notified when the store has changed and there are watches.
@@ -52,10 +52,10 @@ pub struct OpenWatch {
     node: Arc<KvNode>,
     range: KeyRange,
     number: u64,
-    /// The value of `Watches::ended` when this watch was opened.
-    ended: u64,
-    opened: Instant,
-    wake: Arc<Signal>,
+    /// The value of `Watches::end_all_calls` when this watch was opened.
+    end_all_calls: u64,
+    opened_at: Instant,
+    signal: Arc<Signal>,
 }
 
 impl Watches {
@@ -63,7 +63,7 @@ impl Watches {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Called for every change of the store.
+    /// Handles a notice from the store that it has changed or is about to compact its history.
     pub fn store_changed(&self, notice: Notice<'_>) {
         match notice {
             _ if self.count() == 0 => {}
@@ -74,7 +74,7 @@ impl Watches {
 
     /// Ends all watches.
     pub fn end_all(&self) {
-        self.ended.fetch_add(1, Ordering::Relaxed);
+        self.end_all_calls.fetch_add(1, Ordering::Relaxed);
         self.lock().wake_all();
     }
 
@@ -89,37 +89,38 @@ impl OpenWatch {
     pub fn new(node: Arc<KvNode>, range: KeyRange) -> OpenWatch {
         let watches = &node.watches;
         let number = watches.last_number.fetch_add(1, Ordering::Relaxed);
-        let (wake, ended) = (Arc::default(), watches.ended.load(Ordering::Relaxed));
-        watches.lock().add(&range, number, Arc::clone(&wake));
+        let (signal, end_all_calls) =
+            (Arc::default(), watches.end_all_calls.load(Ordering::Relaxed));
+        watches.lock().add(&range, number, Arc::clone(&signal));
         watches.count.fetch_add(1, Ordering::Relaxed);
-        OpenWatch { node, range, number, ended, opened: Instant::now(), wake }
+        OpenWatch { node, range, number, end_all_calls, opened_at: Instant::now(), signal }
     }
 
     pub fn node(&self) -> &KvNode {
         &self.node
     }
 
-    /// Waits until a key of the range may have changed, or the watch has ended.
+    /// Waits until a key of the range might have changed, or the watch has ended.
     pub async fn changed(&self) {
-        self.wake.raised().await;
+        self.signal.raised().await;
     }
 
     /// Reads the next events, like [`Watch::read`]. The watch first skips ahead over changes to
-    /// keys outside its range, so it does not matter if those were compacted. If more events remain
-    /// afterwards, the watch is woken again.
+    /// keys outside its range, so the read succeeds even if those changes were compacted. If more
+    /// events remain afterwards, the watch is woken again.
     pub fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
-        // Load `woken_up_to` before calling `wake.take()`. `run` increases it only after waking the
-        // watches, so `take` then covers every change up to the loaded revision.
+        // Load `woken_up_to` before calling `signal.take()`. `run` increases `woken_up_to` only
+        // after waking the watches, so `take` then covers every change up to the loaded revision.
         let woken_up_to = self.node.watches.woken_up_to.load(Ordering::Acquire);
-        watch.skip_to(EventId { revision: self.wake.take().min(woken_up_to + 1), number: 0 });
+        watch.skip_to(EventId { revision: self.signal.take().min(woken_up_to + 1), number: 0 });
         let events = watch.read(store).or_else(|interruption| {
             let Interruption::Compacted(_) = interruption else { return Err(interruption) };
             let history =
-                self.node.watches.compacted_history.find(watch.next().revision, self.opened);
+                self.node.watches.compacted_history.find(watch.next().revision, self.opened_at);
             watch.read_view(&history.ok_or(interruption)?)
         });
         if watch.next().revision <= store.revision() {
-            self.wake.raise(0);
+            self.signal.raise(0);
         }
         events
     }
@@ -127,12 +128,13 @@ impl OpenWatch {
     /// Moves a watch back, so that its next read starts at `revision` again.
     pub fn rewind(&self, watch: &mut Watch, revision: u64) {
         *watch = Watch::from(self.range.clone(), EventId { revision, number: 0 });
-        self.wake.raise(0);
+        self.signal.raise(0);
     }
 
     /// Whether the client has to continue on another node.
     pub fn has_ended(&self) -> bool {
-        self.ended != self.node.watches.ended.load(Ordering::Relaxed) || self.node.is_stopping()
+        self.end_all_calls != self.node.watches.end_all_calls.load(Ordering::Relaxed)
+            || self.node.is_stopping()
     }
 }
 
@@ -146,21 +148,21 @@ impl Drop for OpenWatch {
 /// Wakes the watches whose keys have changed.
 pub async fn run(node: Arc<KvNode>) {
     let Some(serving) = node.serving() else { return };
-    let mut seen = EventId { revision: serving.store.revision() + 1, number: 0 };
-    // This task skips the changes before `seen`. A watch that is already open may be waiting for
-    // one of those changes, so wake all watches once.
+    let mut next_change = EventId { revision: serving.store.revision() + 1, number: 0 };
+    // This task skips the changes before `next_change`. A watch that is already open may be waiting
+    // for one of those changes, so wake all watches once.
     node.watches.lock().wake_all();
     let mut leaderless_since = None;
     while !serving.handle.status().stopped {
         node.watches.compacted_history.drop_old();
         let changed = node.watches.changed.notified();
         if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            seen = wake_for_changes(&node, &serving.store, seen);
-            node.watches.woken_up_to.store(seen.revision - 1, Ordering::Release);
+            next_change = wake_for_changes(&node, &serving.store, next_change);
+            node.watches.woken_up_to.store(next_change.revision - 1, Ordering::Release);
             leaderless_since = None;
             continue;
         }
-        // Nothing has changed for a second. Perhaps this node is cut off.
+        // Nothing has changed for a second. Check whether this node is cut off from the leader.
         let since = match serving.handle.status().leader() {
             Some(_) => None,
             None => leaderless_since.or_else(|| Some(Instant::now())),
@@ -180,10 +182,11 @@ fn wake_for_changes(node: &KvNode, store: &SharedStore, mut next: EventId) -> Ev
         let interests = node.watches.lock();
         let wake = |key: &[u8]| interests.wake(key, next);
         let visited = store.visit_changes(next, CHANGES_PER_STEP, wake).or_else(|compacted| {
-            let history = node.watches.compacted_history.find(next.revision, node.started);
+            let history = node.watches.compacted_history.find(next.revision, node.started_at);
             history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_STEP, wake)
         });
-        // A slot move changes no key, but the watches of its keys still have to notice the move.
+        // When keys move to another cluster, the history records no change of them. So wake all
+        // watches to let them notice the move.
         if next.revision <= store.last_move_revision() {
             interests.wake_all();
         }

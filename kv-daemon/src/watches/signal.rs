@@ -7,12 +7,13 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct Signal {
     notify: Notify,
-    /// The lowest revision that was given to `raise` since the last `take`. 0 for a new watch.
+    /// The lowest revision that was given to `raise` since the last `take`. It starts at 0, so that
+    /// a new watch skips nothing.
     first_unread: AtomicU64,
 }
 
 impl Signal {
-    /// Wakes the watch and tells it that there may be changes at `revision` or later.
+    /// Wakes the watch and tells it that there might be changes at `revision` or later.
     pub fn raise(&self, revision: u64) {
         self.first_unread.fetch_min(revision, Ordering::AcqRel);
         self.notify.notify_one();

@@ -31,28 +31,28 @@ fn a_backup_under_load_restores_one_consistent_state() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("all.backup").display().to_string();
     let source = OneNode::start("");
-    let (number, port) = (source.port(), source.port().to_string());
+    let (port_number, port) = (source.port(), source.port().to_string());
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut next = 0;
             while !stop.load(Ordering::Relaxed) {
-                write(number, next);
+                write(port_number, next);
                 next += 1;
             }
         });
         wait_until("there are some keys", || source.get("/kv/k100").status == 200);
-        let made = kv(&["-p", &port, "backup", &file, "--format", "json"]);
+        let backup_output = kv(&["-p", &port, "backup", &file, "--format", "json"]);
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
-        assert_eq!(made.code, Some(0), "{made:?}");
-        assert!(100 < made.json()["backup"]["keys"].as_u64().unwrap());
+        assert_eq!(backup_output.code, Some(0), "{backup_output:?}");
+        assert!(100 < backup_output.json()["backup"]["keys"].as_u64().unwrap());
     });
 
     let restored = OneNode::start(&format!("--restore {file}"));
     let last: u64 = restored.get("/kv/last").text().parse().unwrap();
     let count = restored.get("/kv?count").json()["count"].as_u64().unwrap();
-    assert_eq!(count, last + 2, "every transaction is there as a whole or not at all");
+    assert_eq!(count, last + 2, "a transaction was restored only in part");
     assert_eq!(restored.get(&format!("/kv/k{last}")).text(), last.to_string());
     // Revisions jump far ahead, so that no revision of the old cluster matches a restored key.
     assert!(1 << 32 < restored.get("/kv/last").header("kv-revision").parse::<u64>().unwrap());
@@ -80,7 +80,7 @@ fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
     let (sandbox, source) = (Sandbox::new(), OneNode::start(""));
     let file = sandbox.root().join("all.backup").display().to_string();
     let (port, stop) = (source.port(), AtomicBool::new(false));
-    let made = thread::scope(|scope| {
+    let backup_output = thread::scope(|scope| {
         let _stop = SetOnDrop(&stop);
         scope.spawn(|| {
             // The keys repeat, so that they fit on one page however long the backup takes.
@@ -91,7 +91,7 @@ fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
         kv(&["-p", &port.to_string(), "backup", &file, "--format", "json"]).json()
     });
     source.put("/kv/later", b"1");
-    let digest = format!("digest {}", made["digest"].as_str().unwrap());
+    let digest = format!("digest {}", backup_output["digest"].as_str().unwrap());
     let verified = kv(&["backup", "verify", &file]);
     assert!(verified.err.contains(&digest), "{digest}: {verified:?}");
 
@@ -100,18 +100,19 @@ fn a_backup_under_load_restores_its_digest_and_the_keys_of_its_revision() {
     let mut restored = setup.start();
     restored.wait_ready();
     restored.wait_log(&digest);
-    let then = source.get(&format!("/kv?limit=10000&rev={}", made["backup"]["revision"])).json();
-    let now = restored.get("/kv?limit=10000").unwrap().json();
-    assert!(100 < keys_and_values(&then).len());
-    assert_eq!(keys_and_values(&now), keys_and_values(&then));
+    let at_backup =
+        source.get(&format!("/kv?limit=10000&rev={}", backup_output["backup"]["revision"])).json();
+    let after_restore = restored.get("/kv?limit=10000").unwrap().json();
+    assert!(100 < keys_and_values(&at_backup).len());
+    assert_eq!(keys_and_values(&after_restore), keys_and_values(&at_backup));
 }
 
 #[test]
-fn backups_are_written_in_an_interval_and_old_ones_removed() {
+fn periodic_backups_are_written_and_old_ones_removed() {
     let (dir, node) = (TempDir::new().unwrap(), OneNode::start(""));
     let (port, path) = (node.port().to_string(), dir.path().display().to_string());
     let args = ["-p", &port, "backup", &path, "--every", "1s", "--keep", "2"];
-    let mut running = command(&args).stderr(Stdio::null()).spawn().unwrap();
+    let mut backup_process = command(&args).stderr(Stdio::null()).spawn().unwrap();
     let mut revision = 1;
     let names = || {
         let files = fs::read_dir(&path).unwrap();
@@ -124,8 +125,8 @@ fn backups_are_written_in_an_interval_and_old_ones_removed() {
         let names = names();
         names.len() == 2 && names.iter().all(|name| !name.ends_with("-1.backup")) && 5 < revision
     });
-    running.kill().unwrap();
-    running.wait().unwrap();
+    backup_process.kill().unwrap();
+    backup_process.wait().unwrap();
 }
 
 #[test]
@@ -167,7 +168,10 @@ fn keys_are_exported_imported_and_mirrored() {
     wait_until("the mirror copies changes", || {
         to.get("/kv/app/color").text() == "red" && to.get("/kv/app/size").status == 404
     });
-    assert!(!kv(&["-p", &ports[0], "export"]).text().contains("locks"), "a lock is not copied");
+    assert!(
+        !kv(&["-p", &ports[0], "export"]).text().contains("locks"),
+        "a lock must not be exported"
+    );
     mirror.kill().unwrap();
     mirror.wait().unwrap();
     let itself = kv(&["-p", &ports[1], "mirror", &target]);
@@ -204,9 +208,9 @@ fn a_mirror_deletes_only_what_it_has_copied() {
         let mut mirror = command(&[&["-s", &source_url, "mirror", &target], flags].concat());
         let mut mirror = mirror.stderr(Stdio::null()).spawn().unwrap();
         wait_until("the mirror has copied all keys again", || source.requests("/watch").len() == 2);
-        let left = kv(&["-s", &target, "list", "--keys"]);
+        let remaining_keys = kv(&["-s", &target, "list", "--keys"]);
         let own = if delete { "" } else { "own\n" };
-        assert_eq!(left.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));
+        assert_eq!(remaining_keys.text(), format!("kept\nlocks/{{a}}/0000000000000001\n{own}"));
         mirror.kill().unwrap();
         mirror.wait().unwrap();
     }

@@ -24,15 +24,15 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "3s"]);
     let leader = cluster.wait_leader();
     let term = cluster.health(leader).expect("the node is running").term;
-    let [written_at, read_at] = cluster.others(leader)[..] else { panic!("three nodes") };
+    let [upload_node, download_node] = cluster.others(leader)[..] else { panic!("three nodes") };
     let value = random_bytes(VALUE_BYTES_MAX);
     let ports = cluster.ports();
-    let stored = AtomicBool::new(false);
-    let small = std::thread::scope(|scope| {
+    let is_transfer_done = AtomicBool::new(false);
+    let small_writes = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut connection = Connection::to(ports[leader]);
             let mut count = 0;
-            while !stored.load(Ordering::Relaxed) {
+            while !is_transfer_done.load(Ordering::Relaxed) {
                 let number = count.to_string();
                 let put = Request::put("/kv/small", number.as_bytes());
                 let response = connection.call(&put).expect("the leader answers");
@@ -41,8 +41,8 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
             }
             count
         });
-        let stop_writer = SetOnDrop(&stored);
-        let mut connection = Connection::to(ports[written_at]);
+        let stop_writer = SetOnDrop(&is_transfer_done);
+        let mut connection = Connection::to(ports[upload_node]);
         connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
         for piece in value.chunks(256 << 10) {
             connection.send_chunk(piece).expect("the node accepts the upload");
@@ -51,7 +51,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
         let response = connection.receive("PUT").expect("a response");
         assert_eq!(response.status, 201, "{}", response.text());
 
-        let mut connection = Connection::to(ports[read_at]);
+        let mut connection = Connection::to(ports[download_node]);
         let read = connection.call(&Request::get("/kv/large")).expect("a response");
         assert_eq!(read.status, 200, "{}", read.text());
         assert!(
@@ -61,20 +61,20 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
             value.len()
         );
         drop(stop_writer);
-        writer.join().expect("small writes went on")
+        writer.join().expect("all small writes succeed")
     });
-    println!("{small} small writes during the upload");
-    assert!(0 < small);
+    println!("{small_writes} small writes during the upload");
+    assert!(0 < small_writes);
     for i in 0..3 {
         let health = cluster.wait_health(i, "is healthy", |health| health.http == 200);
-        assert_eq!(health.term, term, "no election was held: {health:?}");
+        assert_eq!(health.term, term, "no election must be held: {health:?}");
     }
 
     // The value survives a restart of all nodes.
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_leader();
-    let mut connection = Connection::to(ports[written_at]);
+    let mut connection = Connection::to(ports[upload_node]);
     let read = connection.call(&Request::get("/kv/large")).expect("a response");
     assert!(read.body == value, "the value differs; {} of {} bytes", read.body.len(), value.len());
 }

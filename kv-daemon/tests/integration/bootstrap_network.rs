@@ -15,8 +15,8 @@ fn three_nodes_form_one_cluster_over_sockets() {
     let listeners = listeners(3);
     let ports: Vec<u16> =
         listeners.iter().map(|l| l.local_addr().expect("a bound port").port()).collect();
-    let origin = Instant::now();
-    let now = move || Time(origin.elapsed().as_nanos() as u64);
+    let started_at = Instant::now();
+    let now = move || Time(started_at.elapsed().as_nanos() as u64);
     let mut tasks = Vec::new();
     for (at, listener) in listeners.into_iter().enumerate() {
         // Each node lists all three nodes as peers: itself as 127.0.0.1, the others as localhost.
@@ -32,8 +32,9 @@ fn three_nodes_form_one_cluster_over_sockets() {
         };
         let bootstrap =
             Arc::new(Mutex::new(Bootstrap::new(me, peers, Duration::ZERO, "0.1.0", now())));
-        let answering = bootstrap.clone();
-        let endpoints = Endpoints::new(move || answering.lock().expect("not poisoned").hello());
+        let bootstrap_for_hello = bootstrap.clone();
+        let endpoints =
+            Endpoints::new(move || bootstrap_for_hello.lock().expect("not poisoned").hello());
         peers::serve(&runtime, listener, endpoints.clone());
         let run = async move { discovery::run(bootstrap, &endpoints, true, None, now).await };
         tasks.push(runtime.spawn(run));

@@ -38,7 +38,7 @@ impl Clusters {
         clusters
     }
 
-    /// Starts these clusters with the map and waits until it is in force everywhere.
+    /// Starts these clusters with the map and waits until all of them use that map.
     fn start(names: &[&str]) -> Clusters {
         let mut clusters = Clusters::prepare(names);
         for name in names {
@@ -51,7 +51,8 @@ impl Clusters {
         clusters
     }
 
-    /// A map in the short form that an operator writes: members only, no slot assignments.
+    /// A map in the short form that an operator writes: members only, with no assignment of slots
+    /// (groups of keys).
     fn short_map(&self, epoch: u64, names: &[&str]) -> Value {
         let member = |name: &&str| {
             let url = format!("http://{}", self.setups[*name].address());
@@ -61,7 +62,8 @@ impl Clusters {
         json!({ "carp": 2, "name": "kv", "epoch": epoch, "members": members })
     }
 
-    /// Adds `--carp` with the map file to this cluster's flags. It takes effect at the next start.
+    /// Adds `--carp` with the map file to this cluster's flags. The flag takes effect at the next
+    /// start.
     fn use_map_file(&mut self, name: &str) {
         let map_file = self.map_file.display().to_string();
         let setup = self.setups.get_mut(name).expect("a cluster of this test");
@@ -126,7 +128,7 @@ fn id(name: &str) -> MemberId {
     MemberId::new(name).unwrap()
 }
 
-/// `key-000`, `key-001` ...
+/// The endless sequence of keys `key-000`, `key-001` and so on.
 fn keys() -> impl Iterator<Item = String> {
     (0..).map(|n| format!("key-{n:03}"))
 }
@@ -184,24 +186,24 @@ fn every_cluster_answers_requests_for_all_keys() {
     }
 
     // Conditions, deletes and reads of missing keys are forwarded as well.
-    let of_b = path(&key_of(&map, "b"));
-    let create = Request::put(&of_b, b"x").with(&["If-None-Match: *"]);
+    let path_in_b = path(&key_of(&map, "b"));
+    let create = Request::put(&path_in_b, b"x").with(&["If-None-Match: *"]);
     assert_problem(&clusters.call("a", &create), 412, "precondition");
-    assert_eq!(clusters.call("c", &Request::new("DELETE", &of_b)).json()["deleted"], 1);
-    assert_problem(&clusters.get("a", &of_b).unwrap(), 404, "no-key");
-    assert_eq!(clusters.call("a", &create).status, 201, "{of_b}");
+    assert_eq!(clusters.call("c", &Request::new("DELETE", &path_in_b)).json()["deleted"], 1);
+    assert_problem(&clusters.get("a", &path_in_b).unwrap(), 404, "no-key");
+    assert_eq!(clusters.call("a", &create).status, 201, "{path_in_b}");
 }
 
-/// A write that was forwarded to a frozen cluster times out with an unknown outcome, because that
-/// cluster may still apply the write.
+/// A write that was forwarded to a cluster whose process is paused times out with an unknown
+/// outcome, because that cluster may still apply the write.
 #[test]
 fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
     let mut clusters = Clusters::start(&["a", "b"]);
-    let of_b = path(&key_of(&clusters.shard_map("a"), "b"));
+    let path_in_b = path(&key_of(&clusters.shard_map("a"), "b"));
     clusters.nodes.get_mut("b").expect("cluster b is running").freeze();
     // On a busy machine, the timeout may expire before the request is forwarded. Then try again.
     wait_for("the write was forwarded to b", || {
-        let write = clusters.call("a", &Request::put(&format!("{of_b}?timeout=200ms"), b"v"));
+        let write = clusters.call("a", &Request::put(&format!("{path_in_b}?timeout=200ms"), b"v"));
         (write.json()["outcome"] == "unknown").then(|| assert_problem(&write, 504, "deadline"))
     });
 }
@@ -210,25 +212,26 @@ fn a_write_that_another_cluster_does_not_answer_ends_with_a_timeout() {
 fn a_client_with_a_map_is_redirected_to_the_owner() {
     let clusters = Clusters::start(&["a", "b"]);
     let map = clusters.shard_map("a");
-    let (of_a, of_b) = (path(&key_of(&map, "a")), path(&key_of(&map, "b")));
+    let (path_in_a, path_in_b) = (path(&key_of(&map, "a")), path(&key_of(&map, "b")));
     let put_with = |target, epoch| clusters.call("a", &Request::put(target, b"v").with(&[epoch]));
-    let redirect = put_with(&of_b, "Carp-Epoch: 1");
+    let redirect = put_with(&path_in_b, "Carp-Epoch: 1");
     let body = assert_problem(&redirect, 421, "moved");
     let moved = carp::Moved::from_json(&redirect.body).expect("a redirect");
     let slot = map.slot(key_of(&map, "b").as_bytes());
     assert_eq!((moved.slot, moved.owner, moved.slot_epoch, moved.epoch.0), (slot, id("b"), 1, 1));
     assert_eq!(moved.urls, [format!("http://{}", clusters.setups["b"].address())]);
     assert_eq!(body["outcome"], "not_applied");
-    let read = clusters.call("a", &Request::get(&of_b).with(&["Carp-Epoch: 1"]));
+    let read = clusters.call("a", &Request::get(&path_in_b).with(&["Carp-Epoch: 1"]));
     assert_eq!((read.status, read.json()["outcome"].is_null()), (421, true));
-    assert_eq!(put_with(&of_a, "Carp-Epoch: 1").status, 201);
+    assert_eq!(put_with(&path_in_a, "Carp-Epoch: 1").status, 201);
     // If the map of the client is newer than that of the node, the request is forwarded.
-    assert_eq!(put_with(&of_b, "Carp-Epoch: 2").status, 201);
-    assert_problem(&put_with(&of_b, "Carp-Epoch: x"), 400, "invalid");
+    assert_eq!(put_with(&path_in_b, "Carp-Epoch: 2").status, 201);
+    assert_problem(&put_with(&path_in_b, "Carp-Epoch: x"), 400, "invalid");
     assert_eq!(clusters.metric("a", "kv_carp_misdirected_total"), 2);
 
-    // Hops are limited. Otherwise two clusters with different maps could forward a request forever.
-    let forwarded = clusters.call("a", &Request::get(&of_b).with(&["KV-Forwarded: 3"]));
+    // A request is forwarded only a few times. Otherwise two clusters with different maps could
+    // forward a request forever.
+    let forwarded = clusters.call("a", &Request::get(&path_in_b).with(&["KV-Forwarded: 3"]));
     assert_problem(&forwarded, 503, "too-many-hops");
 }
 
@@ -264,7 +267,8 @@ fn a_list_over_all_clusters_is_complete_and_in_order() {
     let found: Vec<&str> =
         page["items"].as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap()).collect();
     assert_eq!(found, wanted[13..20]);
-    // The request also succeeds with the maximum hop count in `KV-Forwarded`.
+    // The request also succeeds with the largest hop count in `KV-Forwarded`, which must not
+    // overflow.
     let count = Request::get("/kv?scatter&count").with(&["KV-Forwarded: 255"]);
     assert_eq!(clusters.call("c", &count).json()["count"], 100);
 
@@ -322,37 +326,53 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
     let clusters = Clusters::start(&["a", "b"]);
     let before = clusters.shard_map("a");
     let good = clusters.short_map(2, &["a", "b"]);
-    let short = |change: &dyn Fn(&mut Value)| {
+    let changed_short_map = |change: &dyn Fn(&mut Value)| {
         let mut map = good.clone();
         change(&mut map);
         map.to_string()
     };
-    let full = |change: &dyn Fn(&mut Value)| {
+    let changed_full_map = |change: &dyn Fn(&mut Value)| {
         let mut map: Value = serde_json::from_str(&before.to_json()).unwrap();
         map["epoch"] = json!(2);
         change(&mut map);
         map.to_string()
     };
     let cases: Vec<(String, u16, &str)> = vec![
-        (short(&|map| map["members"] = json!([])), 400, "no members"),
-        (short(&|map| map["members"][1]["id"] = json!("a")), 400, "two members have the name a"),
-        (full(&|map| map["slot_owners"] = json!("AQAB")), 400, "has 3 bytes, but must have 32768"),
-        (full(&|map| map["members"][0]["slots"] = json!(3)), 400, "is listed with 3 slots"),
+        (changed_short_map(&|map| map["members"] = json!([])), 400, "no members"),
         (
-            full(&|map| map["members"] = json!([{"id": "a"}])),
+            changed_short_map(&|map| map["members"][1]["id"] = json!("a")),
+            400,
+            "two members have the name a",
+        ),
+        (
+            changed_full_map(&|map| map["slot_owners"] = json!("AQAB")),
+            400,
+            "has 3 bytes, but must have 32768",
+        ),
+        (
+            changed_full_map(&|map| map["members"][0]["slots"] = json!(3)),
+            400,
+            "is listed with 3 slots",
+        ),
+        (
+            changed_full_map(&|map| map["members"] = json!([{"id": "a"}])),
             400,
             "members[1], which does not exist",
         ),
-        (short(&|map| map["epoch"] = json!(0)), 409, "cannot replace one of epoch 1"),
-        (short(&|map| map["epoch"] = json!(1)), 200, ""),
+        (changed_short_map(&|map| map["epoch"] = json!(0)), 409, "cannot replace one of epoch 1"),
+        (changed_short_map(&|map| map["epoch"] = json!(1)), 200, ""),
         (
-            short(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))),
+            changed_short_map(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))),
             409,
             "also has epoch 1",
         ),
-        (short(&|map| map["name"] = json!("other")), 409, "cannot replace"),
-        (short(&|map| map["members"] = json!([{"id": "b"}])), 409, "Cluster a still owns slots"),
-        (short(&|map| map["carp"] = json!(3)), 400, "format 3"),
+        (changed_short_map(&|map| map["name"] = json!("other")), 409, "cannot replace"),
+        (
+            changed_short_map(&|map| map["members"] = json!([{"id": "b"}])),
+            409,
+            "Cluster a still owns slots",
+        ),
+        (changed_short_map(&|map| map["carp"] = json!(3)), 400, "format 3"),
         ("[".repeat(1 << 20), 400, "not a shard map in JSON"),
         ("\0".repeat(1 << 20), 400, "not a shard map in JSON"),
         (" ".repeat(5 << 20), 413, "the limit is 4MiB"),
@@ -368,13 +388,14 @@ fn invalid_maps_are_refused_and_the_old_one_stays() {
     }
 }
 
-/// A map that gives slots to another cluster sets only their targets. The slots then move with
-/// their keys, whether the map came in a request or from the coordinator's map file.
+/// A map that gives slots to another cluster does not change the slots' owner at once, but only
+/// records where they have to go. The slots then move there with their keys, whether the map came
+/// in a request or from the coordinator's map file.
 #[test]
 fn a_map_with_other_owners_makes_slots_move() {
     let mut clusters = Clusters::start(&["a", "b"]);
-    let of_a = path(&key_of(&clusters.shard_map("a"), "a"));
-    assert_eq!(clusters.call("b", &Request::put(&of_a, b"v")).status, 201);
+    let path_in_a = path(&key_of(&clusters.shard_map("a"), "a"));
+    assert_eq!(clusters.call("b", &Request::put(&path_in_a, b"v")).status, 201);
     let changed = |mut map: ShardMap, change| {
         map.apply_plan(&map.plan(change).unwrap()).unwrap();
         map.to_json()
@@ -389,7 +410,7 @@ fn a_map_with_other_owners_makes_slots_move() {
     clusters.stop("a");
     clusters.start_node("a");
     clusters.wait_slots(&[8192, 8192]);
-    assert_eq!(clusters.get("a", &of_a).unwrap().text(), "v");
+    assert_eq!(clusters.get("a", &path_in_a).unwrap().text(), "v");
 }
 
 #[test]
@@ -417,8 +438,8 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     assert_eq!(clusters.put_map("a", &second).json()["epoch"], 2);
     clusters.wait_slots(&[5462, 5461, 5461]);
     let map = clusters.shard_map("c");
-    let (of_c, epoch) = (path(&key_of(&map, "c")), map.epoch().0);
-    assert_eq!(clusters.call("a", &Request::put(&of_c, b"v")).status, 201);
+    let (path_in_c, epoch) = (path(&key_of(&map, "c")), map.epoch().0);
+    assert_eq!(clusters.call("a", &Request::put(&path_in_c, b"v")).status, 201);
     let check = clusters.call("b", &Request::post("/carp/check", b"")).json();
     assert_eq!((&check["agree"], &check["epoch"]), (&json!(true), &json!(epoch)), "{check}");
 
@@ -431,13 +452,13 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     clusters.start_node("c");
     clusters.wait_epoch("c", epoch);
     assert_eq!(clusters.shard_map("c"), map);
-    assert_eq!(clusters.get("b", &of_c).unwrap().text(), "v");
+    assert_eq!(clusters.get("b", &path_in_c).unwrap().text(), "v");
     // The map is also in snapshots.
     assert_eq!(clusters.call("c", &Request::post("/cluster/snapshot", b"")).status, 200);
     clusters.stop("c");
     clusters.start_node("c");
     clusters.wait_epoch("c", epoch);
-    assert_eq!(clusters.get("c", &of_c).unwrap().text(), "v");
+    assert_eq!(clusters.get("c", &path_in_c).unwrap().text(), "v");
     let status = clusters.get("c", "/cluster/status").unwrap().json();
     assert_eq!((&status["cluster_name"], &status["carp_epoch"]), (&json!("c"), &json!(epoch)));
     let config = clusters.get("c", "/config").unwrap().json();

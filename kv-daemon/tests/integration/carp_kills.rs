@@ -1,6 +1,6 @@
-//! Kills a leader at each step of a slot move, under load. The victim leads the source, the
-//! destination or the coordinator cluster. The move must finish while that node is still down, and
-//! no request may fail.
+//! Kills a leader at each step of a slot move (which transfers a group of keys between clusters),
+//! under load. The victim leads the source, the destination or the coordinator cluster. The move
+//! must finish while that node is still down, and no request may fail.
 //!
 //! By default each step is tried with one of the three leaders. All 24 combinations run with
 //! `KILLS=24 cargo test -p kv-daemon --test integration carp_kills -- --nocapture`, which prints
@@ -25,9 +25,9 @@ use crate::support::http::{Request, send_once};
 use crate::support::{TIMEOUT, number_from_env};
 
 /// The steps of a move, as the log names them. The log shows `stage` for every piece (batch of
-/// keys), but here it means only the piece after `freeze`, which makes the destination ready.
-/// `publish` is not logged: it stands for the time after the activation, in which the coordinator
-/// publishes the new owner and the source drops its keys.
+/// keys), but here it means only the piece after `freeze`, after which the destination has all
+/// keys. `publish` is not logged: it stands for the time after the activation, in which the
+/// coordinator publishes the new owner and the source drops its keys.
 const STEPS: [&str; 8] =
     ["import", "export", "copy", "freeze", "stage", "release", "activate", "publish"];
 
@@ -35,7 +35,8 @@ const STEPS: [&str; 8] =
 /// move is at another step.
 const ATTEMPTS_MAX: usize = 8;
 
-/// The index of the coordinator. Slots move back and forth between the other two clusters.
+/// The index of the coordinator, the cluster that orders all map changes. Slots move back and forth
+/// between the other two clusters.
 const COORDINATOR: usize = 0;
 
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +49,7 @@ enum Victim {
 const VICTIMS: [Victim; 3] = [Victim::Source, Victim::Destination, Victim::Coordinator];
 
 #[test]
-fn a_move_ends_by_itself_whichever_leader_is_killed_at_whichever_step() {
+fn a_move_completes_if_any_leader_is_killed_at_any_step() {
     let shape = Shape { members: 3, spares: 0, nodes_per_cluster: 3, slot_bits: 9 };
     let mut array = Array::start_with(shape, |setup| {
         setup.log_filter = Some("info,kv_daemon::sharding::import=debug".to_owned());
@@ -57,19 +58,20 @@ fn a_move_ends_by_itself_whichever_leader_is_killed_at_whichever_step() {
     let mut destination = 1;
     // Give one cluster a double weight first. Each later change then swaps the weights of clusters
     // 1 and 2.
-    array.wait_moved(begin_move(&array, &map_with_heavy(&array, destination)));
+    array.wait_moved(begin_move(&array, &map_with_double_weight(&array, destination)));
     let mut hits = 0;
     let kills = number_from_env("KILLS", STEPS.len());
     for kill in 0..kills {
         // 8 and 3 have no common divisor, so 24 kills cover all combinations.
         let (step, victim) = (STEPS[kill % STEPS.len()], VICTIMS[kill % VICTIMS.len()]);
-        let landing = (1..=ATTEMPTS_MAX).find_map(|attempt| {
+        let report = (1..=ATTEMPTS_MAX).find_map(|attempt| {
+            // Alternate between clusters 1 and 2.
             destination = 3 - destination;
             move_and_kill(&mut array, destination, step, victim, attempt == ATTEMPTS_MAX)
         });
-        let landing = landing.expect("the last attempt always kills");
-        println!("{victim:?} at {step}: {landing}");
-        hits += usize::from(landing.step == step);
+        let report = report.expect("the last attempt always kills");
+        println!("{victim:?} at {step}: {report}");
+        hits += usize::from(report.step == step);
         load.wait_answers();
     }
     println!("{hits} of {kills} kills landed at the intended step");
@@ -110,11 +112,11 @@ fn move_and_kill(
 ) -> Option<KillReport> {
     let source = 3 - destination;
     let leaders: Vec<usize> = array.clusters.iter_mut().map(Cluster::wait_leader).collect();
-    let map = map_with_heavy(array, destination);
+    let map = map_with_double_weight(array, destination);
     assert!(map.moves().iter().all(|it| it.from.as_str() == NAMES[source]), "{:?}", map.moves());
     assert!((0..client_load::KEYS).any(|key| is_moving(&map, &client_load::key(key))));
     let mut log = StepLog::open(&mut array.clusters[destination]);
-    let beginning = array.runtime.spawn({
+    let set_map_task = array.runtime.spawn({
         let (client, map) = (array.client.clone(), map.clone());
         async move { client.set_shard_map(&map).await }
     });
@@ -122,10 +124,10 @@ fn move_and_kill(
     let importing_node = log.wait_for(if step == "publish" { "activate" } else { step });
     if step == "publish" {
         let port = array.clusters[destination].ports()[importing_node];
-        while states(port).contains("ready") {}
+        while move_states(port).contains("ready") {}
     }
     array.clusters[destination].pause(importing_node);
-    let landed = match log.last_step() {
+    let reached_step = match log.last_step() {
         "activate" if step == "publish" => step,
         last => last,
     };
@@ -134,36 +136,37 @@ fn move_and_kill(
         Victim::Destination => (destination, importing_node),
         Victim::Coordinator => (COORDINATOR, leaders[COORDINATOR]),
     };
-    let kills = landed == step || must_kill;
-    if kills {
+    let should_kill = reached_step == step || must_kill;
+    if should_kill {
         array.clusters[cluster].kill(node);
     }
     let killed_at = Instant::now();
-    let states_at_follower =
-        |cluster: usize, leader: usize| states(array.clusters[cluster].ports()[(leader + 1) % 3]);
+    let states_at_follower = |cluster: usize, leader: usize| {
+        move_states(array.clusters[cluster].ports()[(leader + 1) % 3])
+    };
     let source_states = states_at_follower(source, leaders[source]);
     let destination_states = states_at_follower(destination, importing_node);
-    if !kills || cluster != destination {
+    if !should_kill || cluster != destination {
         array.clusters[destination].resume(importing_node);
     }
 
     // The answer may be lost with the killed node, but the destination has the map already.
-    let _ = array.runtime.block_on(beginning).unwrap();
+    let _ = array.runtime.block_on(set_map_task).unwrap();
     array.wait_moved(map.epoch().0);
     let ended_after = killed_at.elapsed();
     let after = array.shard_map();
     assert!(map.slots().all().all(|slot| after.owner(slot) == map.target(slot)));
     array.clusters[cluster].start_node(node);
-    kills.then_some(KillReport {
-        step: landed,
+    should_kill.then_some(KillReport {
+        step: reached_step,
         source: source_states,
         destination: destination_states,
         ended_after,
     })
 }
 
-/// The next map, in which `heavy` has twice the weight of the other clusters.
-fn map_with_heavy(array: &Array, heavy: usize) -> ShardMap {
+/// The next map, in which the cluster at index `heavy` has twice the weight of each other cluster.
+fn map_with_double_weight(array: &Array, heavy: usize) -> ShardMap {
     let map = array.shard_map();
     let members = map.members().iter().enumerate().map(|(i, member)| {
         json!({ "id": member.id, "urls": member.urls, "weight": if i == heavy { 2 } else { 1 } })
@@ -178,7 +181,7 @@ fn begin_move(array: &Array, map: &ShardMap) -> u64 {
 }
 
 /// The move-related slot states that occur at this node, or `at rest` if there are none.
-fn states(port: u16) -> String {
+fn move_states(port: u16) -> String {
     let metrics = send_once(port, &Request::get("/metrics")).unwrap();
     let is_resting = |state: &SlotState| matches!(state, SlotState::Serving | SlotState::Elsewhere);
     let names = SlotState::ALL.into_iter().filter(|it| !is_resting(it)).map(SlotState::name);
@@ -190,7 +193,7 @@ fn states(port: u16) -> String {
 
 /// Reads the steps that the nodes of a cluster log from now on.
 struct StepLog {
-    /// The log of each node, and the beginning of a line that is not complete yet.
+    /// For each node, its log file and the text read so far of an incomplete last line.
     files: Vec<(File, String)>,
     /// The steps so far, each with the node that has logged it.
     steps: Vec<(usize, &'static str)>,

@@ -1,5 +1,5 @@
-//! Slots move between real clusters while clients use them through the client library, and no
-//! client notices.
+//! Slots (groups of keys) move between real clusters while clients use those keys through the
+//! client library, and no client notices.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +29,9 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let mut array = Array::start(shape);
     let add = Change::Add(array.member(3));
     let planned = array.map_after(add.clone());
-    let fixed: Vec<String> = (0..FIXED_KEYS).map(|number| format!("fixed/{number:04}")).collect();
-    array.write_keys(&fixed, fixed[0].len());
+    let fixed_keys: Vec<String> =
+        (0..FIXED_KEYS).map(|number| format!("fixed/{number:04}")).collect();
+    array.write_keys(&fixed_keys, fixed_keys[0].len());
     let lease = LeasedKey::create(&array, moving_key(&planned, "leased/"));
     let repeated = RepeatedWrite::create(&array, moving_key(&planned, "repeated/"));
     let moving = (0..client_load::KEYS).filter(|it| is_moving(&planned, &client_load::key(*it)));
@@ -45,7 +46,7 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = SetOnDrop(&stop);
-        scope.spawn(|| list_until_stopped(&array, &fixed, &stop));
+        scope.spawn(|| list_until_stopped(&array, &fixed_keys, &stop));
         for (change, slots) in [
             (add, vec![1024; 4]),
             (Change::Drain(id("d")), vec![1366, 1365, 1365, 0]),
@@ -68,7 +69,8 @@ fn three_clusters_become_four_and_three_again_under_load() {
         let seen: Vec<u64> = watch.wait(versions[number]).iter().map(version).collect();
         assert_eq!(seen, Vec::from_iter(1..=versions[number]), "the watch of key {number}");
     }
-    // The events of different clusters arrive in any order, but their revisions are in order.
+    // The events of different clusters arrive in any order. Sorting by id restores the order of
+    // each key, because a key's revisions keep growing after a move.
     let mut events = range_watch.wait(versions.iter().sum());
     events.sort_by_key(|event| event.id);
     for (number, last) in versions.iter().enumerate() {
@@ -82,7 +84,8 @@ fn three_clusters_become_four_and_three_again_under_load() {
 }
 
 /// Clients and watches that began before there was a shard map find the cluster that is added. The
-/// first cluster can then leave, although the clients were configured with only its addresses.
+/// first cluster can then leave, although the clients were configured with only that cluster's
+/// addresses.
 #[test]
 fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let shape = Shape { members: 0, spares: 2, nodes_per_cluster: 1, slot_bits: 9 };
@@ -113,7 +116,8 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     }
 }
 
-/// The keys of a forgotten cluster vanish without events, so a watch has to report that.
+/// When a lost cluster is forgotten (removed from the map), its keys disappear without delete
+/// events. So a watch has to report an error.
 #[test]
 fn a_watch_reports_a_cluster_that_is_forgotten_and_goes_on() {
     let shape = Shape { members: 2, spares: 0, nodes_per_cluster: 1, slot_bits: 8 };
@@ -132,7 +136,7 @@ fn a_watch_reports_a_cluster_that_is_forgotten_and_goes_on() {
 
 /// Lists and counts the fixed keys of all clusters again and again. Each key must appear exactly
 /// once.
-fn list_until_stopped(array: &Array, fixed: &[String], stop: &AtomicBool) {
+fn list_until_stopped(array: &Array, fixed_keys: &[String], stop: &AtomicBool) {
     let client = array.new_client();
     let mut lists = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -145,13 +149,13 @@ fn list_until_stopped(array: &Array, fixed: &[String], stop: &AtomicBool) {
             listed.extend(page.items.into_iter().map(|item| item.key));
             more = page.more;
         }
-        assert_eq!(listed, fixed);
+        assert_eq!(listed, fixed_keys);
         // A busy machine can cause an election at any time.
         let count = wait_for("the keys are counted", || {
             let request = Request::get("/kv?prefix=fixed/&count&scatter");
             Some(send_once(array.port(lists % 3), &request).unwrap()).filter(|it| it.status != 503)
         });
-        assert_eq!(count.json()["count"], fixed.len(), "{}", count.text());
+        assert_eq!(count.json()["count"], fixed_keys.len(), "{}", count.text());
         lists += 1;
     }
     println!("{lists} lists and counts were exact");
@@ -160,7 +164,7 @@ fn list_until_stopped(array: &Array, fixed: &[String], stop: &AtomicBool) {
 /// A watch from the first revision, which collects its events in the background.
 struct Watch {
     received: Arc<Mutex<Vec<Result<Event, Error>>>>,
-    /// Whether a cluster has told the watch that it is no longer a member.
+    /// Whether a cluster has told the watch that the cluster was removed from the shard map.
     has_seen_removal: Arc<AtomicBool>,
 }
 
@@ -212,7 +216,7 @@ fn version(event: &Event) -> u64 {
     event.record.as_ref().expect("the load deletes nothing").version
 }
 
-/// A key with a lease that was granted for it.
+/// A key that is attached to a lease of its own.
 struct LeasedKey {
     key: String,
     lease: u64,
@@ -242,7 +246,7 @@ impl LeasedKey {
     }
 }
 
-/// A write with an `Idempotency-Key`, and its first answer.
+/// A write with an `Idempotency-Key`, and the answer to its first attempt.
 struct RepeatedWrite {
     key: String,
     answer: String,

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::support::dev::DevDir;
 use crate::support::http::{Connections, Request, send_once};
 use crate::support::kv::kv;
-use crate::support::load::put_answer;
+use crate::support::load::parse_put_response;
 use crate::support::{SetOnDrop, TIMEOUT, number_from_env, wait_for, wait_until};
 use carp::ShardMap;
 use kv_client::{Client, Precondition, Settings};
@@ -25,8 +25,8 @@ const CLUSTERS: [&str; 3] = ["a", "b", "c"];
 const NODES: usize = 3;
 /// The number of threads that read and write at the same time.
 const WORKERS: usize = 12;
-/// The number of writers while a leader is killed: [`kill_a_leader`] uses seven combinations of the
-/// cluster that owns a key and the cluster that receives the write, with two writers each.
+/// The number of writers while a leader is killed: [`kill_a_leader`] uses two writers for each of
+/// seven pairs. A pair is the cluster that owns a key and the cluster that receives the write.
 const WRITERS: usize = 14;
 /// How long the load runs before a leader is killed.
 const LOAD_BEFORE_KILL: Duration = Duration::from_secs(1);
@@ -110,7 +110,7 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
     let keys = number_from_env("KEYS", 1500);
     let (half, all) = (keys / 2, keys);
 
-    // Write half of the keys through one node, which forwards those of other clusters.
+    // Write half of the keys through one node, which forwards the keys that other clusters own.
     let start = Instant::now();
     let first_port = clusters.port(0, 0);
     in_parallel(half, |connections, number| {
@@ -120,12 +120,12 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
         assert_eq!(put.status, 201, "{key}: {}", put.text());
     });
     println!("{half} keys written through one node in {:.1?}", start.elapsed());
-    let forwards = clusters.metrics("kv_carp_forwarded_total");
+    let forwarded_counts = clusters.metrics("kv_carp_forwarded_total");
     let map = clusters.shard_map(first_port);
     let is_forwarded =
         |number: &usize| map.route(key(*number).as_bytes()).member.id.as_str() != "a";
-    assert_eq!(forwards[0], (0..half).filter(is_forwarded).count() as u64);
-    assert_eq!(forwards[1..], [0; 8], "the owners must not forward requests");
+    assert_eq!(forwarded_counts[0], (0..half).filter(is_forwarded).count() as u64);
+    assert_eq!(forwarded_counts[1..], [0; 8], "the owners must not forward requests");
 
     // Write the other half with the client, which sends each key directly to its owner.
     let start = Instant::now();
@@ -140,8 +140,8 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
     let all = all + 9;
     assert_eq!(
         clusters.metrics("kv_carp_forwarded_total"),
-        forwards,
-        "nothing had to be forwarded"
+        forwarded_counts,
+        "the client must send each key to its owner, so that no request is forwarded"
     );
     assert_eq!(clusters.metrics("kv_carp_misdirected_total"), [0; 9]);
 
@@ -164,19 +164,20 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
     for (index, cluster) in CLUSTERS.iter().enumerate() {
         let stats =
             send_once(clusters.port(index, 2), &Request::get("/carp/stats?top=0")).unwrap().json();
-        let held = stats["keys"].as_u64().unwrap();
+        assert!(stats["slots_with_keys"].is_null(), "with `top=0` the slots are not counted");
+        let key_count = stats["keys"].as_u64().unwrap();
         let share = map.slot_counts()[index] as f64 / map.slots().count() as f64;
         let expected = share * all as f64;
-        let difference = held as f64 - expected;
+        let difference = key_count as f64 - expected;
         let percent = 100.0 * difference / expected;
-        println!("{cluster} holds {held} keys, expected {expected:.0}: {percent:+.2} %");
+        println!("{cluster} holds {key_count} keys, expected {expected:.0}: {percent:+.2} %");
         // With few keys the random deviation is larger: allow four standard deviations.
         let bound = (0.02 * expected).max(4.0 * (expected * (1.0 - share)).sqrt());
         assert!(
             difference.abs() <= bound,
-            "{cluster} holds {held} keys, not {expected:.0} +- {bound:.0}"
+            "{cluster} holds {key_count} keys, not {expected:.0} +- {bound:.0}"
         );
-        sum += held;
+        sum += key_count;
     }
     assert_eq!(sum, all as u64, "each key must be in exactly one cluster");
 }
@@ -299,7 +300,7 @@ fn bad_maps_and_misdirected_requests_are_refused() {
         assert_eq!(
             send_once(*port, &get).unwrap().text(),
             "mine",
-            "without the header it is forwarded"
+            "a request without `Carp-Epoch` must be forwarded"
         );
     }
     transactions_belong_to_one_cluster(&clusters, &first_map);
@@ -314,32 +315,41 @@ fn transactions_belong_to_one_cluster(clusters: &ThreeClusters, map: &ShardMap) 
         send_once(port, &request).unwrap()
     };
     let put = |key: &str| json!({"put": {"key": key, "value": "v"}});
-    let of = |cluster: &str| {
+    let key_owned_by = |cluster: &str| {
         let is_owner = |key: &String| map.route(key.as_bytes()).member.id.as_str() == cluster;
         (0..).map(|n| format!("t{n}")).find(is_owner).unwrap()
     };
-    let (of_a, of_b) = (of("a"), of("b"));
+    let (key_of_a, key_of_b) = (key_owned_by("a"), key_owned_by("b"));
     for port in &clusters.ports {
         let done = txn(*port, json!([put("{tag}/1"), {"list": {"prefix": "{tag}/"}}]));
         assert_eq!(done.json()["results"][1]["list"]["count"], 1, "{port}: {}", done.text());
-        let spans_clusters = txn(*port, json!([put(&of_a), put(&of_b)]));
-        let owners = json!({"a": [&of_a], "b": [&of_b]});
+        let spans_clusters = txn(*port, json!([put(&key_of_a), put(&key_of_b)]));
+        let owners = json!({"a": [&key_of_a], "b": [&key_of_b]});
         assert_eq!(
             (spans_clusters.status, &spans_clusters.json()["owners"]),
             (409, &owners),
             "{}",
             spans_clusters.text()
         );
-        let mixed = txn(*port, json!([put(&of_a), {"delete": {"prefix": "t"}}]));
+        let mixed = txn(*port, json!([put(&key_of_a), {"delete": {"prefix": "t"}}]));
         assert!(mixed.status == 400 && mixed.text().contains("{tag}"), "{}", mixed.text());
     }
-    for key in [&of_a, &of_b] {
+    for key in [&key_of_a, &key_of_b] {
         send_once(clusters.ports[0], &Request::put(&format!("/kv/{key}"), b"v")).unwrap();
     }
-    let own = send_once(clusters.ports[0], &Request::new("DELETE", "/kv?prefix=t")).unwrap();
-    assert_eq!((&own.json()["deleted"], &own.json()["cluster"]), (&json!(1), &json!("a")));
-    let all = send_once(clusters.ports[8], &Request::new("DELETE", "/kv?prefix=t&scatter"));
-    assert_eq!(all.unwrap().json()["deleted"], 1, "the key of b");
+    let delete_in_a =
+        send_once(clusters.ports[0], &Request::new("DELETE", "/kv?prefix=t")).unwrap();
+    assert_eq!(
+        (&delete_in_a.json()["deleted"], &delete_in_a.json()["cluster"]),
+        (&json!(1), &json!("a"))
+    );
+    let delete_in_all =
+        send_once(clusters.ports[8], &Request::new("DELETE", "/kv?prefix=t&scatter"));
+    assert_eq!(
+        delete_in_all.unwrap().json()["deleted"],
+        1,
+        "the remaining key, which cluster b owns, must be deleted"
+    );
 }
 
 /// A write and its outcome. Every key is written once.
@@ -367,15 +377,15 @@ impl Writer {
         let (mut log, mut node) = (Vec::new(), self.number);
         let keys = (0..).map(|number| format!("ledger:{}:{number}", self.number));
         let owner = CLUSTERS[self.owner];
-        let owned = |key: &String| map.route(key.as_bytes()).member.id.as_str() == owner;
-        for key in keys.filter(owned) {
+        let is_owned = |key: &String| map.route(key.as_bytes()).member.id.as_str() == owner;
+        for key in keys.filter(is_owned) {
             if stop.load(Ordering::Relaxed) {
                 break;
             }
             let (path, value) = (format!("/kv/{key}"), value(&key));
             let start = Instant::now();
             let put = Request::put(&path, value.as_bytes());
-            let outcome = put_answer(connections.call(ports[node % 3], &put));
+            let outcome = parse_put_response(connections.call(ports[node % 3], &put));
             if outcome.is_err() {
                 node += 1;
             }
@@ -391,8 +401,8 @@ impl Writer {
 enum OtherClusters {
     /// There were no errors, and their leaders have not changed.
     Untouched,
-    /// One of these clusters elected a new leader too. On an overloaded machine that can be
-    /// unrelated to the kill.
+    /// One of these clusters elected a new leader too. On an overloaded machine that election can
+    /// be unrelated to the kill.
     ChangedLeader,
 }
 
@@ -490,9 +500,9 @@ fn kill_a_leader() -> OtherClusters {
         );
     }
     println!("{done} writes done and read, {not_applied} not applied, {unknown} unknown");
-    let elected =
+    let has_new_leader =
         |cluster: usize| cluster != victim && clusters.leader_of(cluster) != before[cluster];
-    if (0..CLUSTERS.len()).any(elected) {
+    if (0..CLUSTERS.len()).any(has_new_leader) {
         return OtherClusters::ChangedLeader;
     }
     assert!(errors.is_empty(), "errors in clusters whose leader was not killed: {errors:#?}");

@@ -2,7 +2,7 @@
 //! is not tested.
 
 use crate::support::daemon::{Daemon, Setup};
-use crate::support::fake_server::{FakeServer, answer, problem, put_answer};
+use crate::support::fake_server::{FakeServer, answer, problem, put_succeeded};
 use crate::support::kv::kv;
 use crate::support::sandbox::Sandbox;
 use serde_json::Value;
@@ -31,20 +31,22 @@ fn bench_counts_what_the_server_did() {
     let url = format!("127.0.0.1:{}", daemon.setup().port);
     let before = revision(&daemon);
 
-    // Without `--rate`, and only writes: each answered request adds one revision.
+    // This run has no `--rate` and only writes, so each answered request adds one revision.
     let args =
         ["-s", &url, "bench", "--seconds", "0.3", "--clients", "3", "--keys", "50", "--json"];
-    let ran = kv(&args).json();
-    let writes = ran["writes"]["requests"].as_u64().unwrap();
-    assert_eq!(ran["errors"], serde_json::json!({}), "{ran}");
+    let report = kv(&args).json();
+    let writes = report["writes"]["requests"].as_u64().unwrap();
+    assert_eq!(report["errors"], serde_json::json!({}), "{report}");
     assert_eq!(revision(&daemon) - before, writes);
-    assert_eq!(ran["reads"]["requests"], 0);
-    // Which keys were written in that time depends on the speed of the machine.
+    assert_eq!(report["reads"]["requests"], 0);
+    // Which keys were written in that time depends on the speed of the machine, so check the first
+    // key that exists.
     let first = daemon.get("/kv?prefix=bench/&keys&limit=1").unwrap().json();
     let key = daemon.get(&format!("/kv/{}", first["items"][0]["key"].as_str().unwrap())).unwrap();
     assert_eq!((key.status, key.body.len()), (200, 256));
 
-    // With `--rate`, and only reads: `bench` first writes all keys, so no read finds a key missing.
+    // This run has a `--rate` and only reads. `bench` first writes all keys, so no read finds a key
+    // missing.
     let args = [
         "-s",
         &url,
@@ -61,13 +63,14 @@ fn bench_counts_what_the_server_did() {
         "9",
         "--json",
     ];
-    let ran = kv(&args).json();
+    let report = kv(&args).json();
     assert_eq!(keys_with_prefix(&daemon, "bench/"), 70);
-    assert_eq!((&ran["missing"], &ran["writes"]["requests"]), (&0.into(), &0.into()));
+    assert_eq!((&report["missing"], &report["writes"]["requests"]), (&0.into(), &0.into()));
     // At 200 requests per second, 60 are due in 0.3 s. Each request is either answered or counted
     // as not started.
-    let (reads, not_started) = (ran["reads"]["requests"].as_u64(), ran["not_started"].as_u64());
-    assert_eq!(reads.unwrap() + not_started.unwrap(), 60, "{ran}");
+    let (reads, not_started) =
+        (report["reads"]["requests"].as_u64(), report["not_started"].as_u64());
+    assert_eq!(reads.unwrap() + not_started.unwrap(), 60, "{report}");
 }
 
 #[test]
@@ -83,7 +86,7 @@ fn bench_reports_errors_by_kind() {
 }
 
 #[test]
-fn a_distribution_counts_every_key() {
+fn carp_distribution_counts_every_key() {
     let args = ["--format", "json", "carp", "distribution", "--keys", "10000", "--weights", "1,3"];
     let counted = kv(&args).json();
     let families = counted["families"].as_array().unwrap();
@@ -126,10 +129,10 @@ fn bench_reports_no_server_time_if_metrics_are_missing() {
                 answer(if earlier == 0 { first_status } else { 200 }, line("count") + &line("sum"))
             }
             "/carp" => problem(404, "no-map", None),
-            _ => put_answer(),
+            _ => put_succeeded(),
         });
-        let ran = kv(&["-s", &server.url(), "bench", "--seconds", "0.3", "--clients", "1"]);
-        assert_eq!(ran.code, Some(0), "{ran:?}");
-        assert_eq!(ran.err.contains("the servers needed"), first_status == 200, "{ran:?}");
+        let output = kv(&["-s", &server.url(), "bench", "--seconds", "0.3", "--clients", "1"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(output.err.contains("the servers needed"), first_status == 200, "{output:?}");
     }
 }

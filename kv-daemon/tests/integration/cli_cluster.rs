@@ -6,8 +6,8 @@ use crate::support::kv::{KvOutput, kv};
 use crate::support::wait_for;
 
 /// Runs `kv` with the port of this node.
-fn kv_at(cluster: &Cluster, at: usize, args: &[&str]) -> KvOutput {
-    kv(&[&["-p", &cluster.ports()[at].to_string()], args].concat())
+fn kv_at(cluster: &Cluster, node: usize, args: &[&str]) -> KvOutput {
+    kv(&[&["-p", &cluster.ports()[node].to_string()], args].concat())
 }
 
 /// The tab-separated fields of the output line about the node `name`.
@@ -22,17 +22,19 @@ fn line<'a>(output: &'a KvOutput, name: &str) -> Option<Vec<&'a str>> {
 fn a_member_that_does_not_answer_is_reported() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
-    let [asked, silent] = cluster.others(leader)[..] else { panic!("there are three nodes") };
-    let name = cluster.name(silent).to_owned();
+    let [asked_node, silent_node] = cluster.others(leader)[..] else {
+        panic!("there are three nodes")
+    };
+    let name = cluster.name(silent_node).to_owned();
     for (problem, is_killed) in [("no answer in time", false), ("connection refused", true)] {
         match is_killed {
-            true => cluster.kill(silent),
-            false => cluster.pause(silent),
+            true => cluster.kill(silent_node),
+            false => cluster.pause(silent_node),
         }
         for command in [&["cluster-status"][..], &["member", "list"]] {
             let what = format!("{command:?} says {problem}");
             let shown = wait_for(&what, || {
-                let shown = kv_at(&cluster, asked, command);
+                let shown = kv_at(&cluster, asked_node, command);
                 let line = line(&shown, &name)?;
                 line.last()?.contains(problem).then(|| (shown.code, line.join("\t")))
             });
@@ -40,10 +42,10 @@ fn a_member_that_does_not_answer_is_reported() {
             assert!(shown.1.contains("\tfalse\t-\t"), "outdated numbers are shown: {shown:?}");
         }
         // The nodes that were not named on the command line are checked too.
-        let health = kv_at(&cluster, asked, &["--timeout", "2s", "health"]);
+        let health = kv_at(&cluster, asked_node, &["--timeout", "2s", "health"]);
         assert_eq!((health.code, health.text().lines().count()), (Some(8), 3), "{health:?}");
         if !is_killed {
-            cluster.resume(silent);
+            cluster.resume(silent_node);
             cluster.wait_leader();
         }
     }
@@ -52,7 +54,7 @@ fn a_member_that_does_not_answer_is_reported() {
 /// Regression: a removed node used to report that there is no leader, and to show the membership
 /// from before its removal.
 #[test]
-fn a_removed_node_says_so_to_its_clients() {
+fn a_removed_node_tells_its_clients_that_it_was_removed() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let [removed, other] = cluster.others(leader)[..] else { panic!("there are three nodes") };
@@ -103,13 +105,13 @@ fn a_transfer_names_the_new_leader() {
 /// Regression: a membership change with an unknown outcome used to print the advice meant for
 /// writes of keys ("Read the key").
 #[test]
-fn a_change_whose_leader_is_lost_has_a_text_of_its_own() {
+fn a_membership_change_with_unknown_outcome_advises_to_list_the_members() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "5s"]);
     let leader = cluster.wait_leader();
-    let (name, asked) = (cluster.name(leader).to_owned(), cluster.others(leader)[0]);
+    let (name, asked_node) = (cluster.name(leader).to_owned(), cluster.others(leader)[0]);
     cluster.pause(leader);
-    let lost = kv_at(&cluster, asked, &["--timeout", "1s", "member", "promote", &name]);
-    assert_eq!(lost.code, Some(6), "{lost:?}");
-    let is_about_members = lost.err.contains("kv member list") && !lost.err.contains("key");
-    assert!(is_about_members, "{lost:?}");
+    let output = kv_at(&cluster, asked_node, &["--timeout", "1s", "member", "promote", &name]);
+    assert_eq!(output.code, Some(6), "{output:?}");
+    let is_about_members = output.err.contains("kv member list") && !output.err.contains("key");
+    assert!(is_about_members, "{output:?}");
 }

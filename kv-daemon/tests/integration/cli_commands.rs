@@ -1,5 +1,5 @@
-//! The program `kv`: exact bytes on stdout, messages on stderr, and stable exit codes. It talks to
-//! real nodes and to fake servers with scripted answers.
+//! The program `kv`: exact bytes on stdout, messages on stderr, and stable exit codes. In these
+//! tests, `kv` talks to real nodes and to fake servers with scripted answers.
 
 use crate::support::fake_server::{FakeServer, Reaction, answer, closed_port, problem};
 use crate::support::kv::{KvOutput, command, kv, kv_with_stdin};
@@ -162,13 +162,15 @@ fn each_outcome_has_its_exit_code() {
 /// `--timeout`, although the lease could live much longer.
 #[test]
 fn a_lease_is_renewed_until_it_has_ended() {
-    let fake = FakeServer::start(|request, earlier| match request.path() {
-        "/leases/7/keepalive" if earlier < 8 => problem(503, "no-leader", Some("not_applied")),
+    let fake = FakeServer::start(|request, earlier_requests| match request.path() {
+        "/leases/7/keepalive" if earlier_requests < 8 => {
+            problem(503, "no-leader", Some("not_applied"))
+        }
         _ => problem(404, "no-lease", None),
     });
-    let ran = kv(&["-s", &fake.url(), "--timeout", "100ms", "lease", "keepalive", "7"]);
-    assert_eq!(ran.code, Some(1), "{ran:?}");
-    assert!(8 < fake.requests("/leases/7/keepalive").len(), "{ran:?}");
+    let output = kv(&["-s", &fake.url(), "--timeout", "100ms", "lease", "keepalive", "7"]);
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(8 < fake.requests("/leases/7/keepalive").len(), "{output:?}");
 }
 
 #[test]
@@ -186,8 +188,9 @@ fn servers_come_from_the_environment_or_from_flags_at_any_position() {
     let output = String::from_utf8_lossy(&[default.stdout, default.stderr].concat()).into_owned();
     assert!(default.status.code() != Some(2) && output.contains("127.0.0.1:8001"), "{output}");
     // -p overrides the environment.
-    let gone = format!("http://{}", closed_port());
-    let got = command(&["-p", &node.port, "get", "k"]).env("KV_SERVER", &gone).output().unwrap();
+    let dead_server = format!("http://{}", closed_port());
+    let got =
+        command(&["-p", &node.port, "get", "k"]).env("KV_SERVER", &dead_server).output().unwrap();
     assert_eq!(got.stdout, b"v");
 }
 
@@ -201,7 +204,8 @@ fn verbose_prints_commands_that_repeat_each_request() {
     );
     let (curl, result) = line.split_once("  # ").unwrap();
     assert!(result.starts_with("201, "), "{line}");
-    // The printed command sends the same request. Now its condition fails, because the key exists.
+    // The printed command sends the same request. Now the request's condition fails, because the
+    // key exists.
     let again = format!("{curl} -s -o /dev/null -w '%{{http_code}}'");
     let output = std::process::Command::new("sh").args(["-c", &again]).output().unwrap();
     assert_eq!(output.stdout, b"412");
@@ -232,11 +236,11 @@ fn a_closed_pipe_changes_neither_what_is_done_nor_the_exit_code() {
     assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "apply", map]), Some(0));
     assert_eq!(node.get("/carp").status, 200, "the map must be installed");
 
-    let gone = closed_port().to_string();
-    let plan = ["-s", &server, "carp", "plan", "add", "b", "--url", &gone, "--out", next];
+    let dead_server = closed_port().to_string();
+    let plan = ["-s", &server, "carp", "plan", "add", "b", "--url", &dead_server, "--out", next];
     assert_eq!(kv_into_closed_pipe(&plan), Some(0));
     assert_eq!(kv_into_closed_pipe(&["-s", &server, "carp", "apply", next]), Some(1));
-    let urls = [&server, &gone].map(|address| format!("http://{address}"));
+    let urls = [&server, &dead_server].map(|address| format!("http://{address}"));
     let members = json!([{ "id": "a", "urls": urls }]);
     let with_dead_node = json!({ "carp": 2, "name": "kv", "epoch": 2, "members": members });
     std::fs::write(map, with_dead_node.to_string()).unwrap();
@@ -265,7 +269,7 @@ fn a_list_ends_when_nobody_reads_it() {
 /// Commands and flags of other systems (`set`, `--endpoints`) get a hint that names the `kv`
 /// equivalent. Without the hint, clap would treat them as typos of something else.
 #[test]
-fn words_from_other_systems_are_explained() {
+fn commands_and_flags_of_other_systems_get_a_hint() {
     for (args, name) in [
         (&["set", "color", "blue"][..], "kv put KEY VALUE"),
         (&["del", "color"], "kv delete KEY"),
@@ -273,8 +277,11 @@ fn words_from_other_systems_are_explained() {
         (&["--endpoints", "localhost:8001", "get", "color"], "--server URL,URL"),
         (&["serve", "--name", "node1"], "--id NAME"),
     ] {
-        let ran = kv(args);
-        assert!(ran.code == Some(2) && ran.err.contains(&format!("use {name}")), "{ran:?}");
+        let output = kv(args);
+        assert!(
+            output.code == Some(2) && output.err.contains(&format!("use {name}")),
+            "{output:?}"
+        );
     }
     assert!(!kv(&["setup"]).err.contains("use kv put"), "only whole words count");
     let typo = kv(&["gett", "color"]);
@@ -374,8 +381,8 @@ fn a_shard_map_is_installed_and_changed_by_files() {
 
     // Refused maps change nothing.
     let refused = |file: &str, why: &str| {
-        let ran = at_a(&["carp", "apply", file]);
-        assert_eq!((ran.code, ran.err.contains(why)), (Some(1), true), "{why}: {ran:?}");
+        let output = at_a(&["carp", "apply", file]);
+        assert_eq!((output.code, output.err.contains(why)), (Some(1), true), "{why}: {output:?}");
     };
     refused(&first, "cannot replace");
     let other = path("other.json");
@@ -390,8 +397,8 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     let before = epoch();
     at_a(&["carp", "plan", "add", "c", "--url", &url, "--out", &other]);
     refused(&other, "c cannot be added");
-    let gone = format!("http://{}", closed_port());
-    at_a(&["carp", "plan", "add", "c", "--url", &gone, "--out", &other]);
+    let dead_server = format!("http://{}", closed_port());
+    at_a(&["carp", "plan", "add", "c", "--url", &dead_server, "--out", &other]);
     refused(&other, "c cannot be added");
     assert_eq!(epoch(), before);
     assert_eq!(at_a(&["get", "color"]).text().trim(), "blue");
@@ -400,7 +407,7 @@ fn a_shard_map_is_installed_and_changed_by_files() {
 /// `kv carp draft` implements the CARP Internet-Draft. This test checks the published example
 /// (Wessels, Web Caching, appendix C).
 #[test]
-fn the_draft_is_computed_bit_for_bit() {
+fn carp_draft_matches_the_published_example() {
     let key = "http://www.example.com/";
     let members = [
         "test1.ircache.net",

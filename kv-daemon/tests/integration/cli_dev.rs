@@ -1,4 +1,4 @@
-//! `kv dev`: it starts nodes, stops them completely, and does not touch other processes.
+//! `kv dev`: the command starts nodes, stops them completely, and does not touch other processes.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -14,7 +14,7 @@ fn is_free(port: u16) -> bool {
 }
 
 #[test]
-fn up_starts_nodes_and_down_stops_them() {
+fn dev_up_starts_nodes_and_dev_down_stops_them() {
     let dir = DevDir::new();
     let port = dir.up(1, 1)[0];
     let port_text = port.to_string();
@@ -60,50 +60,50 @@ fn nodes_stop_when_the_process_that_started_them_is_killed() {
 fn several_clusters_serve_every_key_at_every_node() {
     let dir = DevDir::new();
     let ports: Vec<String> = dir.up(2, 1).iter().map(u16::to_string).collect();
-    let at = |place: usize, args: &[&str]| kv(&[&["-p", &ports[place]], args].concat());
+    let kv_at = |node: usize, args: &[&str]| kv(&[&["-p", &ports[node]], args].concat());
     for number in 0..20 {
         let (key, value) = (format!("key{number:02}"), format!("value{number}"));
-        assert_eq!(at(number % 2, &["put", &key, &value]).code, Some(0));
-        assert_eq!(at((number + 1) % 2, &["get", &key]).text(), value);
+        assert_eq!(kv_at(number % 2, &["put", &key, &value]).code, Some(0));
+        assert_eq!(kv_at((number + 1) % 2, &["get", &key]).text(), value);
     }
     // The list has the keys of both clusters in order, even with a limit.
-    let list = at(0, &["list", "--keys"]);
+    let list = kv_at(0, &["list", "--keys"]);
     let keys: Vec<String> = (0..20).map(|number| format!("key{number:02}")).collect();
     assert_eq!(list.text().lines().collect::<Vec<_>>(), keys, "{list:?}");
-    let list = at(1, &["list", "key1", "--limit", "7", "--format", "json"]).json();
+    let list = kv_at(1, &["list", "key1", "--limit", "7", "--format", "json"]).json();
     assert_eq!((&list["count"], &list["more"]), (&Value::from(7), &Value::from(true)));
 
-    let stats = at(0, &["carp", "stats", "--format", "json"]).json();
+    let stats = kv_at(0, &["carp", "stats", "--format", "json"]).json();
     let clusters = stats["clusters"].as_array().unwrap();
     let key_counts = clusters.iter().map(|cluster| cluster["stats"]["keys"].as_u64().unwrap());
     assert_eq!(key_counts.clone().sum::<u64>(), 20);
     assert!(key_counts.min() != Some(0), "a cluster has no keys: {stats}");
-    assert!(at(0, &["carp", "show"]).text().starts_with("a\t1\tactive\t8192\t50.00%"));
+    assert!(kv_at(0, &["carp", "show"]).text().starts_with("a\t1\tactive\t8192\t50.00%"));
 
     // The client sends the request directly to the owner, with the epoch of its map.
-    let verbose = at(0, &["--verbose", "get", "key00"]);
+    let verbose = kv_at(0, &["--verbose", "get", "key00"]);
     let requests: Vec<&str> =
         verbose.err.lines().filter(|line| line.contains("/kv/key00")).collect();
     assert_eq!(requests.len(), 1, "{verbose:?}");
     assert!(requests[0].contains("-H 'carp-epoch: 1'"), "{verbose:?}");
 
-    let check = at(1, &["carp", "check"]);
+    let check = kv_at(1, &["carp", "check"]);
     assert_eq!((check.code, check.text().matches("same").count()), (Some(0), 2), "{check:?}");
-    assert_eq!(at(0, &["health"]).code, Some(0));
+    assert_eq!(kv_at(0, &["health"]).code, Some(0));
     dir.kill_9("a1");
-    let check = at(1, &["carp", "check"]);
+    let check = kv_at(1, &["carp", "check"]);
     assert_eq!(check.code, Some(8), "{check:?}");
-    assert_eq!(at(1, &["health"]).code, Some(8));
+    assert_eq!(kv_at(1, &["health"]).code, Some(8));
     assert_eq!(dir.dev(&["status"]).code, Some(8));
 
     // In this directory, `kv` asks all running nodes by default.
-    let here = |args: &[&str]| {
+    let kv_in_dir = |args: &[&str]| {
         let output = command(args).current_dir(dir.sandbox.root()).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    assert!(here(&["carp", "show"]).starts_with("a\t1\tactive\t8192\t50.00%"));
+    assert!(kv_in_dir(&["carp", "show"]).starts_with("a\t1\tactive\t8192\t50.00%"));
     dir.dev(&["down"]);
-    assert!(here(&["--timeout", "1ms", "health"]).contains("http://127.0.0.1:8001"));
+    assert!(kv_in_dir(&["--timeout", "1ms", "health"]).contains("http://127.0.0.1:8001"));
 }
 
 /// `kv dev down` does not kill an unrelated process that has reused a process id from `dev.json`.
@@ -127,12 +127,12 @@ fn another_process_with_the_same_id_is_left_alone() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn up_reports_a_port_that_is_in_use() {
     let dir = DevDir::new();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
     let up = dir.dev(&["up", "-n", "1", "--port-base", &port]);
     assert_eq!(up.code, Some(1));
     assert!(up.err.contains(&format!("port {port} is already in use")), "{up:?}");
-    assert!(!Path::new(&dir.sandbox.path("kv-dev/dev.json")).exists(), "nothing may be started");
+    assert!(!Path::new(&dir.sandbox.path("kv-dev/dev.json")).exists(), "nothing must be started");
 }

@@ -1,4 +1,5 @@
-//! The commands of `kv carp` that move slots, against real clusters of one node each.
+//! The commands of `kv carp` that move slots (groups of keys), run against real clusters of one
+//! node each.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
@@ -12,7 +13,7 @@ use crate::support::kv::{KvOutput, command, kv};
 use crate::support::{wait_for, wait_until};
 
 /// Two clusters with 1024 slots, and a third one that is not in the map.
-fn two_and_a_spare() -> Array {
+fn two_clusters_and_a_spare() -> Array {
     Array::start(Shape { members: 2, spares: 1, nodes_per_cluster: 1, slot_bits: 10 })
 }
 
@@ -23,9 +24,9 @@ fn url(array: &Array, cluster: usize) -> String {
 /// Runs `kv`, and checks its exit code and a part of its messages.
 #[track_caller]
 fn run_and_expect(array: &Array, args: &[&str], code: i32, message: &str) -> KvOutput {
-    let ran = array.kv(args);
-    assert!(ran.code == Some(code) && ran.err.contains(message), "{args:?}: {ran:?}");
-    ran
+    let output = array.kv(args);
+    assert!(output.code == Some(code) && output.err.contains(message), "{args:?}: {output:?}");
+    output
 }
 
 fn progress(array: &Array) -> Value {
@@ -43,7 +44,7 @@ fn key_count(array: &Array) -> usize {
 
 #[test]
 fn a_cluster_is_added_drained_and_removed() {
-    let array = two_and_a_spare();
+    let array = two_clusters_and_a_spare();
     fill(&array);
     let add = ["carp", "add", "c", "--url", &url(&array, 2), "--weight", "2"];
     let dry =
@@ -76,7 +77,7 @@ fn a_cluster_is_added_drained_and_removed() {
 
 #[test]
 fn moves_are_paused_limited_resumed_and_cancelled() {
-    let array = two_and_a_spare();
+    let array = two_clusters_and_a_spare();
     fill(&array);
     run_and_expect(&array, &["carp", "pause"], 0, "paused");
     let weight = ["carp", "weight", "b", "3"];
@@ -124,23 +125,26 @@ fn moves_are_paused_limited_resumed_and_cancelled() {
 
 #[test]
 fn a_lost_cluster_is_reported_and_can_be_forgotten() {
-    let mut array = two_and_a_spare();
+    let mut array = two_clusters_and_a_spare();
     fill(&array);
-    let kept = progress(&array)["clusters"][0]["keys"].clone();
+    let keys_of_a = progress(&array)["clusters"][0]["keys"].clone();
     array.clusters[1].kill(0);
     run_and_expect(&array, &["carp", "moves"], 8, "b does not answer");
     let drain = ["carp", "drain", "b", "--stall-timeout", "300ms"];
     run_and_expect(&array, &drain, 8, "b does not answer");
     let forget = ["carp", "forget", "b", "--accept-data-loss"];
     run_and_expect(&array, &forget, 0, "the keys in the 512 slots of b will be lost");
-    assert_eq!((array.shard_map().slot_counts(), json!(key_count(&array))), (vec![1024], kept));
+    assert_eq!(
+        (array.shard_map().slot_counts(), json!(key_count(&array))),
+        (vec![1024], keys_of_a)
+    );
     fill(&array);
     assert_eq!(key_count(&array), 200);
 }
 
 #[test]
-fn a_lease_that_holds_up_a_move_is_named() {
-    let array = two_and_a_spare();
+fn carp_moves_reports_the_lease_that_blocks_a_move() {
+    let array = two_clusters_and_a_spare();
     let planned = array.map_after(Change::Add(array.member(2)));
     let key = moving_key(&planned, "leased/");
     let owner = |key: &str| planned.route(key.as_bytes()).member;
@@ -158,14 +162,15 @@ fn a_lease_that_holds_up_a_move_is_named() {
     run_and_expect(&array, &["carp", "moves", "--watch"], 0, "in every cluster");
 }
 
-/// A lock uses a lease, a queue of keys, and a watch for each waiter. All must survive the move.
+/// A lock uses a lease, a queue of keys, and a watch for each waiter. All three must survive a move
+/// of the lock's slot.
 #[test]
 fn a_lock_is_held_and_handed_over_after_its_slot_has_moved() {
-    let array = two_and_a_spare();
+    let array = two_clusters_and_a_spare();
     let add = Change::Add(array.member(2));
     let name = moving_key(&array.map_after(add.clone()), "lock");
     let (port, fences) = (array.port(0).to_string(), array.path("fences"));
-    let queue =
+    let queue_length =
         || run_and_expect(&array, &["list", "locks/", "--keys"], 0, "").text().lines().count();
     // Each process holds the lock until its input is closed.
     let script = format!("read line; echo $KV_FENCE >> {}", fences.display());
@@ -174,14 +179,14 @@ fn a_lock_is_held_and_handed_over_after_its_slot_has_moved() {
         let mut lock = command(&["-p", &port, "lock", &name, "--ttl", "60s", "--"]);
         processes
             .push(lock.args(["/bin/sh", "-c", &script]).stdin(Stdio::piped()).spawn().unwrap());
-        wait_until("the process has joined the queue", || queue() == place);
+        wait_until("the process has joined the queue", || queue_length() == place);
         if place == 2 {
             array.change(add.clone());
         }
     }
     // Close the input of the waiters, so that they would end at once if they wrongly got the lock.
     processes[1..].iter_mut().for_each(|process| drop(process.stdin.take()));
-    assert_eq!((queue(), fences.exists()), (3, false));
+    assert_eq!((queue_length(), fences.exists()), (3, false));
     for mut process in processes {
         assert_eq!(process.wait().unwrap().code(), Some(0));
     }

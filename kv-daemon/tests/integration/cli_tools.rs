@@ -10,25 +10,25 @@ use crate::support::one_node::OneNode;
 use crate::support::wait_until;
 
 #[test]
-fn replicas_are_compared_and_troubles_found() {
+fn check_doctor_and_debug_report_the_state_of_a_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     cluster.put(leader, "/kv/a", b"1");
     let port = cluster.ports()[cluster.others(leader)[0]].to_string();
     let checked = kv(&["-p", &port, "check", "consistency", "--format", "json"]);
     assert_eq!(checked.code, Some(0), "{checked:?}");
-    let found = checked.json();
-    let members = found["members"].as_array().unwrap();
+    let report = checked.json();
+    let members = report["members"].as_array().unwrap();
     assert_eq!(members.len(), 3);
-    assert!(members.iter().all(|it| it["result"]["revision"] == 2), "{found}");
+    assert!(members.iter().all(|it| it["result"]["revision"] == 2), "{report}");
 
     let healthy = kv(&["-p", &port, "doctor"]);
     assert_eq!((healthy.code, healthy.text()), (Some(0), ""), "{healthy:?}");
     let down = cluster.others(leader)[1];
     cluster.kill(down);
-    let sick = kv(&["-p", &port, "--timeout", "2s", "doctor"]);
+    let unhealthy = kv(&["-p", &port, "--timeout", "2s", "doctor"]);
     let name = cluster.name(down);
-    assert!(sick.code == Some(8) && sick.text().contains(name), "{sick:?}");
+    assert!(unhealthy.code == Some(8) && unhealthy.text().contains(name), "{unhealthy:?}");
     let checked = kv(&["-p", &port, "--timeout", "2s", "check", "consistency", "--format", "json"]);
     assert!(checked.code == Some(8) && checked.err.contains(name), "{checked:?}");
     assert_eq!(
@@ -52,18 +52,18 @@ fn replicas_are_compared_and_troubles_found() {
 
 /// Regression: `kv check perf` used to delete the keys of an earlier `kv bench` too.
 #[test]
-fn a_speed_check_leaves_other_keys_alone() {
+fn check_perf_does_not_delete_other_keys() {
     let node = OneNode::start("");
     node.put("/kv/bench/0000000007", b"1");
     let checked = kv(&["-p", &node.port().to_string(), "check", "perf", "--format", "json"]);
-    // Exit code 8 (the check failed) is accepted, because the test machine may be slow.
+    // Exit code 8 (the speed check failed) is accepted, because the test machine might be slow.
     assert!([Some(0), Some(8)].contains(&checked.code), "{checked:?}");
     let left = kv(&["-p", &node.port().to_string(), "list", "--keys"]);
     assert_eq!(left.text(), "bench/0000000007\n");
 }
 
 #[test]
-fn the_shell_runs_lines() {
+fn the_shell_runs_each_line_and_continues_after_errors() {
     let node = OneNode::start("");
     let port = node.port().to_string();
     let lines = "# comment\nput 'a b' 1\n\nget 'a b'\nget nothing\nget 'a\nno-such-command\nget 'a b' --rev";
@@ -73,10 +73,10 @@ fn the_shell_runs_lines() {
     let mut shell = command(&["-p", &port, "shell"]);
     // An empty variable counts as unset, also for the lines of the shell.
     let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
-    let ran = kv_output(shell.output().unwrap());
-    assert_eq!(ran.text(), "12\n", "{ran:?}");
+    let output = kv_output(shell.output().unwrap());
+    assert_eq!(output.text(), "12\n", "{output:?}");
     for error in ["does not exist", "missing closing quote", "no-such-command"] {
-        assert!(ran.err.contains(error), "{ran:?}");
+        assert!(output.err.contains(error), "{output:?}");
     }
 }
 

@@ -1,11 +1,11 @@
 //! The client library against fake servers with scripted answers: when a request is retried, when
-//! it must not be, and how the client uses the shard map.
+//! it must not be retried, and how the client uses the shard map.
 
 use std::net::TcpListener;
 use std::time::Duration;
 
 use crate::support::fake_server::{
-    FakeServer, Reaction, answer, closed_port, get_answer, problem, put_answer,
+    FakeServer, Reaction, answer, closed_port, get_succeeded, problem, put_succeeded,
 };
 use crate::support::http::Connection;
 use carp::{Change, Epoch, Member, MemberId, Moved, ShardMap, Slot, SlotBits};
@@ -14,6 +14,7 @@ use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
 use kv_service::key_range::KeyRange;
 use serde_json::json;
 
+/// A client for these servers.
 fn client(servers: &[String]) -> Client {
     let servers = servers.iter().map(|url| url.parse().expect("a URL")).collect();
     let mut settings = Settings::new(servers);
@@ -31,10 +32,10 @@ fn client_without_map(servers: &[String]) -> Client {
 
 #[tokio::test]
 async fn a_write_that_was_not_applied_is_sent_again() {
-    let server = FakeServer::start(|_, earlier| match earlier {
+    let server = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => problem(503, "no-leader", Some("not_applied")),
         1 => problem(429, "busy", Some("not_applied")),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
     let put =
         client_without_map(&[server.url()]).put(b"k", "v", Precondition::Always).await.unwrap();
@@ -44,12 +45,12 @@ async fn a_write_that_was_not_applied_is_sent_again() {
 
 #[tokio::test]
 async fn a_write_with_unknown_outcome_is_never_sent_twice() {
-    let closes = FakeServer::start(|_, _| Reaction::Close);
-    let other = FakeServer::start(|_, _| put_answer());
-    let client = client_without_map(&[closes.url(), other.url()]);
+    let closing_server = FakeServer::start(|_, _| Reaction::Close);
+    let other = FakeServer::start(|_, _| put_succeeded());
+    let client = client_without_map(&[closing_server.url(), other.url()]);
     let error = client.put(b"k", "v", Precondition::Always).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown(_)), "{error:?}");
-    assert_eq!((closes.requests("/kv/k").len(), other.requests("/kv/k").len()), (1, 0));
+    assert_eq!((closing_server.requests("/kv/k").len(), other.requests("/kv/k").len()), (1, 0));
 
     let reports_unknown = FakeServer::start(|_, _| problem(503, "leader-lost", Some("unknown")));
     let error = client_without_map(&[reports_unknown.url()])
@@ -60,20 +61,20 @@ async fn a_write_with_unknown_outcome_is_never_sent_twice() {
     assert_eq!(reports_unknown.requests("/kv/k").len(), 1);
 }
 
-/// With `repeat_writes`, all attempts carry the same `Idempotency-Key`, by which the servers
+/// With `idempotent_writes`, all attempts carry the same `Idempotency-Key`, by which the servers
 /// recognize the write.
 #[tokio::test]
 async fn a_write_with_an_idempotency_key_is_repeated() {
-    let closes = FakeServer::start(|_, _| Reaction::Close);
-    let other = FakeServer::start(|_, earlier| match earlier {
+    let closing_server = FakeServer::start(|_, _| Reaction::Close);
+    let other = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => problem(503, "leader-lost", Some("unknown")),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
-    let mut settings = client_without_map(&[closes.url(), other.url()]).settings().clone();
-    settings.repeat_writes = true;
+    let mut settings = client_without_map(&[closing_server.url(), other.url()]).settings().clone();
+    settings.idempotent_writes = true;
     let client = Client::new(settings.clone());
     client.put(b"k", "v", Precondition::Always).await.unwrap();
-    let all = [closes.requests("/kv/k"), other.requests("/kv/k")].concat();
+    let all = [closing_server.requests("/kv/k"), other.requests("/kv/k")].concat();
     let first = all[0].header("idempotency-key");
     assert_eq!((all.len(), first.len()), (4, 32));
     assert!(all.iter().all(|it| it.header("idempotency-key") == first), "{all:?}");
@@ -82,11 +83,11 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
 
     // The first attempt may have been applied. A later `not_applied` refers only to its own
     // attempt, so the outcome stays unknown.
-    let refuses = FakeServer::start(|_, earlier| match earlier {
+    let refusing_server = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => Reaction::Close,
         _ => problem(429, "busy", Some("not_applied")),
     });
-    settings.servers = vec![refuses.url().parse().unwrap()];
+    settings.servers = vec![refusing_server.url().parse().unwrap()];
     settings.timeout = Duration::from_millis(300);
     let error = Client::new(settings).put(b"k", "v", Precondition::Always).await.unwrap_err();
     assert!(matches!(error, Error::OutcomeUnknown(_)), "{error:?}");
@@ -95,13 +96,13 @@ async fn a_write_with_an_idempotency_key_is_repeated() {
 /// If the server has no room to store another answer, the client retries without an
 /// `Idempotency-Key`. Otherwise one busy client could keep all other clients from writing.
 #[tokio::test]
-async fn a_write_does_without_an_idempotency_key_if_there_is_no_room_for_its_answer() {
-    let server = FakeServer::start(|_, earlier| match earlier {
+async fn a_write_is_resent_without_an_idempotency_key_if_the_server_cannot_store_more() {
+    let server = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => problem(429, "retry-keys-full", Some("not_applied")),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
     let mut settings = client_without_map(&[server.url()]).settings().clone();
-    settings.repeat_writes = true;
+    settings.idempotent_writes = true;
     Client::new(settings).put(b"k", "v", Precondition::Always).await.unwrap();
     let requests = server.requests("/kv/k");
     assert_eq!((requests.len(), requests[1].header("idempotency-key")), (2, ""));
@@ -109,10 +110,10 @@ async fn a_write_does_without_an_idempotency_key_if_there_is_no_room_for_its_ans
 
 #[tokio::test]
 async fn a_read_is_retried_after_any_failure() {
-    let server = FakeServer::start(|_, earlier| match earlier {
+    let server = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => Reaction::Close,
         1 => problem(503, "no-leader", None),
-        _ => get_answer("blue"),
+        _ => get_succeeded("blue"),
     });
     let client = client_without_map(&[server.url()]);
     let record = client.get(b"k", Default::default()).await.unwrap().unwrap();
@@ -122,7 +123,7 @@ async fn a_read_is_retried_after_any_failure() {
 
 #[tokio::test]
 async fn a_missing_server_is_skipped() {
-    let server = FakeServer::start(|_, _| put_answer());
+    let server = FakeServer::start(|_, _| put_succeeded());
     let client = client_without_map(&[format!("http://{}", closed_port()), server.url()]);
     client.put(b"k", "v", Precondition::Always).await.unwrap();
     client.put(b"k", "v", Precondition::Always).await.unwrap();
@@ -143,7 +144,7 @@ async fn without_any_server_nothing_is_sent() {
 #[tokio::test]
 async fn a_read_is_sent_to_the_next_server_if_one_does_not_answer() {
     let silent = FakeServer::start(|_, _| Reaction::Silence);
-    let server = FakeServer::start(|_, _| get_answer("blue"));
+    let server = FakeServer::start(|_, _| get_succeeded("blue"));
     let mut settings = client_without_map(&[silent.url(), server.url()]).settings().clone();
     settings.timeout = Duration::from_secs(4);
     let record = Client::new(settings).get(b"k", Default::default()).await.unwrap();
@@ -212,7 +213,7 @@ fn redirect(moved: &Moved) -> Reaction {
 }
 
 /// A server that returns this shard map, and answers all other requests with `answer_key_request`.
-fn with_map(
+fn server_with_map(
     map: impl Fn() -> ShardMap + Send + Sync + 'static,
     answer_key_request: impl Fn(&ShardMap) -> Reaction + Send + Sync + 'static,
 ) -> FakeServer {
@@ -224,14 +225,14 @@ fn with_map(
 
 #[tokio::test]
 async fn each_key_goes_to_its_owner_with_the_epoch() {
-    let b = FakeServer::start(|_, _| put_answer());
+    let b = FakeServer::start(|_, _| put_succeeded());
     let b_url = b.url();
     let a = FakeServer::start(move |request, _| match request.path() {
         "/carp" => answer(
             200,
             map_of_two(&format!("http://{}", request.header("host")), &b_url).0.to_json(),
         ),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
     let (map, _) = map_of_two(&a.url(), &b.url());
     let client = client(&[a.url()]);
@@ -247,7 +248,7 @@ async fn each_key_goes_to_its_owner_with_the_epoch() {
 
 #[tokio::test]
 async fn a_redirect_is_followed_and_remembered() {
-    let b = FakeServer::start(|_, _| put_answer());
+    let b = FakeServer::start(|_, _| put_succeeded());
     let b_url = b.url();
     let a = FakeServer::start(move |request, _| {
         let (map, key) = map_of_two(&format!("http://{}", request.header("host")), &b_url);
@@ -273,11 +274,11 @@ async fn a_redirect_is_followed_and_remembered() {
 
 /// A server whose map has two clusters, both at the server's own URL. `react` answers the requests
 /// for keys. Its arguments are the number of earlier requests, and a function that builds a
-/// redirect with a given slot epoch.
-fn redirecting_to_itself(
+/// redirect with a given slot epoch (a number that grows each time the slot moves).
+fn server_redirecting_to_itself(
     react: impl Fn(usize, &dyn Fn(u32) -> Reaction) -> Reaction + Send + Sync + 'static,
 ) -> FakeServer {
-    FakeServer::start(move |request, earlier| {
+    FakeServer::start(move |request, earlier_requests| {
         let me = format!("http://{}", request.header("host"));
         let (map, _) = map_of_two(&me, &me);
         let (slot, epoch) = (map.slot(b"k"), Epoch(1));
@@ -286,19 +287,19 @@ fn redirecting_to_itself(
         };
         match request.path() {
             "/carp" => answer(200, map.to_json()),
-            _ => react(earlier, &moved),
+            _ => react(earlier_requests, &moved),
         }
     })
 }
 
 #[tokio::test]
 async fn a_write_follows_a_slot_that_moves_again_and_again() {
-    let server = redirecting_to_itself(|earlier, moved| match earlier {
-        0..10 => moved(earlier as u32 + 2),
+    let server = server_redirecting_to_itself(|earlier_requests, moved| match earlier_requests {
+        0..10 => moved(earlier_requests as u32 + 2),
         // A node that lags behind points back to an earlier owner.
         10 => moved(3),
         11 => problem(503, "moving", Some("not_applied")),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
     client(&[server.url()]).put(b"k", "v", Precondition::Always).await.unwrap();
     assert_eq!(server.requests("/kv/k").len(), 13);
@@ -306,7 +307,7 @@ async fn a_write_follows_a_slot_that_moves_again_and_again() {
 
 #[tokio::test]
 async fn outdated_redirects_are_retried_with_pauses_until_the_timeout() {
-    let server = redirecting_to_itself(|_, moved| moved(1));
+    let server = server_redirecting_to_itself(|_, moved| moved(1));
     let timeout = Duration::from_secs(1);
     let client = Client::new(Settings { timeout, ..client(&[server.url()]).settings().clone() });
     let error = client.put(b"k", "v", Precondition::Always).await.unwrap_err();
@@ -314,16 +315,17 @@ async fn outdated_redirects_are_retried_with_pauses_until_the_timeout() {
     assert!(server.requests("/kv/k").len() < 10);
 }
 
-/// Repeating the write is safe, because the answers that a cluster stores for deduplication move
-/// with their slot.
+/// Repeating the write is safe, because the answers that a cluster stores for deduplication move to
+/// the new owner together with the keys.
 #[tokio::test]
 async fn a_write_with_unknown_outcome_is_repeated_at_the_new_owner() {
-    let server = redirecting_to_itself(|earlier, moved| match earlier {
+    let server = server_redirecting_to_itself(|earlier_requests, moved| match earlier_requests {
         0 => Reaction::Close,
         1 => moved(2),
-        _ => put_answer(),
+        _ => put_succeeded(),
     });
-    let settings = Settings { repeat_writes: true, ..client(&[server.url()]).settings().clone() };
+    let settings =
+        Settings { idempotent_writes: true, ..client(&[server.url()]).settings().clone() };
     Client::new(settings).put(b"k", "v", Precondition::Always).await.unwrap();
     let requests = server.requests("/kv/k");
     assert_ne!(requests[0].header("idempotency-key"), "");
@@ -331,12 +333,12 @@ async fn a_write_with_unknown_outcome_is_repeated_at_the_new_owner() {
 }
 
 #[tokio::test]
-async fn a_watch_continues_at_the_new_owner_even_if_that_points_back_at_first() {
+async fn a_watch_stays_with_the_new_owner_despite_an_outdated_redirect() {
     let moved = |slot_epoch, url: &str| {
         let urls = vec![url.to_owned()];
         Moved { slot: Slot(1), owner: id("b"), slot_epoch, epoch: Epoch(1), urls }
     };
-    let new = FakeServer::start(move |_, earlier| match earlier {
+    let new = FakeServer::start(move |_, earlier_requests| match earlier_requests {
         0 => redirect(&moved(1, "http://127.0.0.1:1")),
         _ => answer(200, "id: 12.0\nevent: delete\ndata: {\"key\":\"k\",\"revision\":12}\n\n"),
     });
@@ -356,8 +358,12 @@ async fn a_server_with_an_older_map_is_skipped() {
         json!({ "carp": 2, "name": "kv", "epoch": epoch, "members": [{ "id": "a" }] }).to_string()
     };
     let map = move |epoch| ShardMap::create_from_json(map(epoch).as_bytes()).unwrap().to_json();
-    let lagging = FakeServer::start(move |_, earlier| answer(200, map([2, 1][earlier.min(1)])));
-    let other = FakeServer::start(move |_, earlier| answer(200, map([3, 1][earlier.min(1)])));
+    let lagging = FakeServer::start(move |_, earlier_requests| {
+        answer(200, map([2, 1][earlier_requests.min(1)]))
+    });
+    let other = FakeServer::start(move |_, earlier_requests| {
+        answer(200, map([3, 1][earlier_requests.min(1)]))
+    });
     let client = client(&[lagging.url(), other.url()]);
     for epoch in [2, 3, 3] {
         assert_eq!(client.shard_map().await.unwrap().unwrap().epoch(), Epoch(epoch));
@@ -366,14 +372,14 @@ async fn a_server_with_an_older_map_is_skipped() {
 
 #[tokio::test]
 async fn an_answer_with_a_larger_epoch_makes_the_client_fetch_the_map() {
-    let b = FakeServer::start(|_, _| get_answer("of b"));
+    let b = FakeServer::start(|_, _| get_succeeded("of b"));
     let b_url = b.url();
-    let a = FakeServer::start(move |request, earlier| {
+    let a = FakeServer::start(move |request, earlier_requests| {
         let (mut map, _) = map_of_two(&format!("http://{}", request.header("host")), &b_url);
         let plan = map.plan(Change::Drain(id("a"))).unwrap();
         let newer = |map: &mut ShardMap| map.apply_plan(&plan).unwrap();
         if request.path() == "/carp" {
-            if 0 < earlier {
+            if 0 < earlier_requests {
                 newer(&mut map);
             }
             return answer(200, map.to_json());
@@ -397,14 +403,14 @@ async fn an_answer_with_a_larger_epoch_makes_the_client_fetch_the_map() {
 /// If one cluster has no map, for example because it is new, the client asks the other clusters.
 #[tokio::test]
 async fn a_cluster_without_a_map_does_not_hide_a_newer_one() {
-    let new = FakeServer::start(|_, earlier| match earlier {
+    let new = FakeServer::start(|_, earlier_requests| match earlier_requests {
         0 => Reaction::Close,
         _ => problem(404, "no-map", None),
     });
     let new_url = new.url();
-    let old = FakeServer::start(move |request, earlier| {
+    let old = FakeServer::start(move |request, earlier_requests| {
         let (mut map, _) = map_of_two(&format!("http://{}", request.header("host")), &new_url);
-        match earlier {
+        match earlier_requests {
             0 => {}
             1 => map.apply_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap(),
             _ => return problem(404, "no-map", None),
@@ -423,16 +429,16 @@ async fn a_cluster_without_a_map_does_not_hide_a_newer_one() {
 #[tokio::test]
 async fn if_the_owner_does_not_answer_a_newer_map_is_fetched() {
     let dead = format!("http://{}", closed_port());
-    let a = FakeServer::start(move |request, earlier| {
+    let a = FakeServer::start(move |request, earlier_requests| {
         let me = format!("http://{}", request.header("host"));
         match request.path() {
-            "/carp" if earlier == 0 => answer(200, map_of_two(&dead, &me).0.to_json()),
+            "/carp" if earlier_requests == 0 => answer(200, map_of_two(&dead, &me).0.to_json()),
             "/carp" => {
                 let (mut map, _) = map_of_two(&dead, &me);
                 map.apply_plan(&map.plan(Change::Drain(id("a"))).unwrap()).unwrap();
                 answer(200, map.to_json())
             }
-            _ => put_answer(),
+            _ => put_succeeded(),
         }
     });
     let (_, key) = map_of_two("http://127.0.0.1:1", &a.url());
@@ -443,7 +449,7 @@ async fn if_the_owner_does_not_answer_a_newer_map_is_fetched() {
 /// An unencrypted connection must not be reused for an `https://` URL of the same server.
 #[tokio::test]
 async fn a_connection_is_only_reused_for_the_same_url() {
-    let server = FakeServer::start(|_, _| put_answer());
+    let server = FakeServer::start(|_, _| put_succeeded());
     let client = client_without_map(&[server.url()]);
     client.put(b"k", "v", Precondition::Always).await.unwrap();
     let encrypted = server.url().replace("http:", "https:").parse().unwrap();
@@ -456,12 +462,12 @@ async fn a_connection_is_only_reused_for_the_same_url() {
 async fn a_backup_comes_only_from_the_given_servers() {
     let b = FakeServer::start(|_, _| answer(200, "the keys of b"));
     let b_url = b.url();
-    let a = FakeServer::start(move |request, earlier| match request.path() {
+    let a = FakeServer::start(move |request, earlier_requests| match request.path() {
         "/carp" => {
             let me = format!("http://{}", request.header("host"));
             answer(200, map_of_two(&me, &b_url).0.to_json())
         }
-        _ if earlier == 0 => problem(429, "busy", None),
+        _ if earlier_requests == 0 => problem(429, "busy", None),
         _ => problem(403, "denied", None),
     });
     let client = client(&[a.url()]);
@@ -480,7 +486,8 @@ async fn the_name_of_a_member_is_encoded() {
 }
 
 /// A node that has just started cannot return the map yet, but its answers name its cluster if
-/// there are several clusters. The client then repeats the request with `scatter=true`.
+/// there are several clusters. When the client sees a cluster name, it repeats the request with
+/// `scatter=true`.
 #[tokio::test]
 async fn all_clusters_are_asked_even_if_the_map_is_not_known() {
     let server = FakeServer::start(|request, _| {
@@ -512,12 +519,12 @@ async fn a_list_covers_all_clusters_if_there_are_several() {
         _ => answer(200, page),
     });
     let map = || map_of_two("http://127.0.0.1:1", "http://127.0.0.1:2").0;
-    let with_two_clusters = with_map(map, move |_| answer(200, page));
-    for (server, scatters) in [(without_map, false), (with_two_clusters, true)] {
+    let with_two_clusters = server_with_map(map, move |_| answer(200, page));
+    for (server, should_scatter) in [(without_map, false), (with_two_clusters, true)] {
         let client = client(&[server.url()]);
         let page = client.list(Default::default()).next(10).await.unwrap();
         assert_eq!((page.items.len(), page.more), (1, false));
-        assert_eq!(server.requests("/kv")[0].target.contains("scatter=true"), scatters);
+        assert_eq!(server.requests("/kv")[0].target.contains("scatter=true"), should_scatter);
     }
 }
 

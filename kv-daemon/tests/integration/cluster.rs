@@ -18,11 +18,13 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
     let begin = Instant::now();
     for i in [2, 0, 1] {
         cluster.start_node(i);
-        // Start the next node only when this one is waiting, like a person with three terminals.
+        // Start the next node only when this one is running, as a person would who starts them by
+        // hand.
         cluster.daemon(i).wait_alive();
     }
     cluster.wait_leader();
     // A node warns that it is waiting only after a few seconds, so normally there is no warning.
+    // Allow one per 3 s, in case the machine is slow.
     let warnings_max = begin.elapsed().as_secs() / 3;
     for i in 0..3 {
         let log = cluster.daemon(i).stderr();
@@ -36,7 +38,10 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
         }
     }
     let ids: Vec<_> = (0..3).map(|i| cluster.health(i).expect("the node runs").cluster).collect();
-    assert!(ids[0].is_some() && ids.iter().all(|id| *id == ids[0]), "one cluster id: {ids:?}");
+    assert!(
+        ids[0].is_some() && ids.iter().all(|id| *id == ids[0]),
+        "all nodes must have the same cluster id: {ids:?}"
+    );
 }
 
 /// The reported failure tolerance drops as the followers are killed one after the other.
@@ -47,15 +52,15 @@ fn the_status_says_how_many_more_nodes_may_fail() {
     let [first, second] = cluster.others(leader)[..] else { panic!("three nodes") };
     let urls: Vec<String> =
         cluster.ports().iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let wait_status = |text: &str| {
+    let wait_for_status_text = |text: &str| {
         let args = ["-s", &urls.join(","), "cluster-status"];
         wait_until(text, || kv(&args).err.contains(text));
     };
-    wait_status("failure tolerance: 1");
+    wait_for_status_text("failure tolerance: 1");
     cluster.kill(first);
-    wait_status("failure tolerance: 0");
+    wait_for_status_text("failure tolerance: 0");
     cluster.kill(second);
-    wait_status("reaches 1 of 3 voters, and 2 are needed");
+    wait_for_status_text("reaches 1 of 3 voters, and 2 are needed");
     let status = cluster.call(leader, &Request::get("/cluster/status")).json();
     assert!(status["failure_tolerance"].is_null(), "{status}");
 }
@@ -127,12 +132,13 @@ fn different_peer_lists_are_reported_with_the_flag_to_correct() {
     let (first, third) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[2]));
     for i in [0, 1, 2] {
         cluster.daemon(i).wait_alive();
-        let shown =
+        let names_both_lists =
             |text: &str| text.contains(&first) && text.contains(&third) && text.contains("--peers");
-        let health =
-            cluster.wait_health(i, "shows both lists and the flag", |health| shown(&health.status));
+        let health = cluster.wait_health(i, "shows both lists and the flag", |health| {
+            names_both_lists(&health.status)
+        });
         assert_eq!((health.http, health.role.as_str()), (503, "forming"));
-        wait_until("the log shows them as well", || shown(&cluster.daemon(i).stderr()));
+        wait_until("the log shows them as well", || names_both_lists(&cluster.daemon(i).stderr()));
     }
 
     // With the corrected flag the cluster forms.
@@ -167,7 +173,7 @@ fn two_nodes_with_the_same_name_do_not_form_a_cluster() {
     }
 }
 
-/// A single node may change its port, because no peers know the old one.
+/// A single node can change its port, because no peers know the old one.
 #[test]
 fn a_single_node_can_restart_at_another_port() {
     let mut cluster = Cluster::start(1, &[]);
@@ -200,8 +206,8 @@ fn a_single_node_keeps_its_data_when_it_is_started_with_peers() {
     daemon.wait_log("--peers only helps to find members that have moved");
 }
 
-/// Pitfall 15 of `docs/raft.md`: a node that lost its disk is a new node. It has no vote until the
-/// cluster has added it.
+/// Pitfall 15 of `docs/raft.md`: a node that lost its disk is a new node. The new node has no vote
+/// until the cluster has added it.
 #[test]
 fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     let mut cluster = Cluster::start(3, &[]);
@@ -221,7 +227,7 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     assert!(matches!(refused.status, 503 | 504), "{} {}", refused.status, refused.text());
     let fresh = cluster.health(2).expect("the node runs");
     assert_eq!(fresh.role, "forming", "{fresh:?}");
-    assert_eq!(fresh.term, 0, "the node took part in no election: {fresh:?}");
+    assert_eq!(fresh.term, 0, "the node must not take part in an election: {fresh:?}");
 
     // With a majority of the old members, the leader adds the fresh node in place of the lost node.
     cluster.start_node(1);

@@ -15,9 +15,9 @@ use crate::support::daemon::{Exit, Setup};
 use crate::support::files::{FilePosition, PAGE, SECTOR, contents, find_in_log};
 use crate::support::sandbox::Sandbox;
 
-/// A value of 6000 bytes (several sectors), none of them zero. Each `salt` gives another value.
-fn value(salt: u8) -> Vec<u8> {
-    let noise = |i: usize| (i * 31 + i / 251 * 7 + usize::from(salt) * 101) as u8 | 1;
+/// A value of 6000 bytes (several sectors), none of them zero. Each `seed` gives another value.
+fn value(seed: u8) -> Vec<u8> {
+    let noise = |i: usize| (i * 31 + i / 251 * 7 + usize::from(seed) * 101) as u8 | 1;
     (0..6000).map(noise).collect()
 }
 
@@ -42,11 +42,15 @@ fn assert_reports_damage(setup: &Setup, damaged: &FilePosition) {
         let log = daemon.stderr();
         assert_eq!(exit, Exit::Code(13), "attempt {attempt}: {log}");
         assert!(log.contains(&damaged.name()), "{} is not named: {log}", damaged.name());
-        let named = numbers(&log);
+        let logged_numbers = numbers(&log);
         // The node names the start of the damaged batch. A batch of this test has at most two
         // pages.
         let near = |offset: &u64| offset.abs_diff(damaged.offset) <= 2 * PAGE;
-        assert!(named.iter().any(near), "no offset near {} is named: {log}", damaged.offset);
+        assert!(
+            logged_numbers.iter().any(near),
+            "no offset near {} is named: {log}",
+            damaged.offset
+        );
         assert_eq!(before, contents(&setup.data), "attempt {attempt} changed something on disk");
         assert!(!replacement(&setup.data).exists(), "attempt {attempt} left an empty directory");
     }
@@ -133,8 +137,8 @@ fn a_flipped_bit_in_the_identity_is_damage() {
     assert!(daemon.stderr().contains("META"), "the file is not named: {}", daemon.stderr());
 }
 
-/// If the data directory is a symlink, the node exits instead of being replaced. The link may lead
-/// to another disk, so the replacement directory cannot be created next to the damaged data.
+/// If the data directory is a symlink, the node exits instead of being replaced. The link might
+/// lead to another disk, so the replacement directory cannot be created next to the damaged data.
 #[test]
 fn damaged_data_behind_a_link_is_not_replaced() {
     let sandbox = Sandbox::new();
@@ -163,22 +167,22 @@ fn pitfall_48_a_torn_last_batch_is_trimmed_and_the_node_starts() {
         daemon.wait_ready();
         assert_eq!(daemon.read("/kv/first"), Some(value(1)));
         assert_eq!(daemon.read("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read("/kv/third"), None, "a torn write is not applied");
+        assert_eq!(daemon.read("/kv/third"), None, "a torn write must not be applied");
         daemon.put("/kv/third", &value(4));
         daemon.kill();
 
         let mut daemon = setup.start();
         daemon.wait_ready();
         assert_eq!(daemon.read("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read("/kv/third"), Some(value(4)), "later writes are kept");
+        assert_eq!(daemon.read("/kv/third"), Some(value(4)), "later writes must be kept");
     }
 }
 
-/// Three nodes with some keys, all of them stopped.
+/// Starts three nodes, writes some keys, and kills all nodes.
 fn stopped_cluster() -> Cluster {
     let mut cluster = Cluster::start(3, &[]);
-    for salt in 1..=3 {
-        cluster.put(0, &format!("/kv/{salt}"), &value(salt));
+    for seed in 1..=3 {
+        cluster.put(0, &format!("/kv/{seed}"), &value(seed));
     }
     (0..3).for_each(|i| cluster.wait_caught_up(i));
     cluster.kill_all();
@@ -212,7 +216,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
-fn a_damaged_node_takes_its_place_again_by_itself() {
+fn a_damaged_node_is_replaced_automatically() {
     let mut cluster = stopped_cluster();
     damage(&mut cluster, 2);
     let data = cluster.setup(2).data.clone();
@@ -232,17 +236,17 @@ fn a_damaged_node_takes_its_place_again_by_itself() {
     // With another node down, the cluster depends on the vote and the data of the new node.
     cluster.kill(0);
     cluster.wait_leader();
-    for salt in 1..=3 {
-        assert_eq!(cluster.get(2, &format!("/kv/{salt}")), value(salt));
+    for seed in 1..=3 {
+        assert_eq!(cluster.get(2, &format!("/kv/{seed}")), value(seed));
     }
     cluster.start_node(0);
 
     // The replacement ends with two renames: the damaged directory is moved aside, and the new
     // directory takes its place. Simulate a crash before each rename.
-    for renamed in [0, 1] {
+    for renames_done in [0, 1] {
         cluster.kill(2);
         fs::rename(&data, replacement(&data)).expect("the node is stopped");
-        if renamed == 0 {
+        if renames_done == 0 {
             fs::rename(&kept[0], &data).expect("the node is stopped");
         }
         cluster.start_node(2);
@@ -270,11 +274,11 @@ fn a_damaged_node_without_peers_is_found_by_its_cluster() {
 #[test]
 fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     let mut cluster = stopped_cluster();
-    let repairable = damage(&mut cluster, 0);
+    let flipped_bit = damage(&mut cluster, 0);
     damage(&mut cluster, 1);
     let data = [0, 1].map(|i| cluster.setup(i).data.clone());
     let before = data.clone().map(|data| files(&data));
-    let wait_why = |cluster: &Cluster, why: &str| {
+    let wait_for_reason = |cluster: &Cluster, why: &str| {
         for i in [0, 1] {
             let says_why = |text: &str| text.contains(why) && text.contains("kv recover");
             let health = cluster.wait_health(i, "says why", |health| says_why(&health.status));
@@ -284,20 +288,20 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     };
     cluster.start_node(0);
     cluster.start_node(1);
-    wait_why(&cluster, "no member that has its data answers");
+    wait_for_reason(&cluster, "no member that has its data answers");
     cluster.daemon(0).wait_log("kv recover");
     cluster.start_node(2);
-    wait_why(&cluster, "not added yet");
+    wait_for_reason(&cluster, "not added yet");
     cluster.kill(0);
     cluster.start_node(0);
-    wait_why(&cluster, "not added yet");
+    wait_for_reason(&cluster, "not added yet");
     assert!(data.clone().map(|data| files(&data)) == before, "the damaged data was changed");
     assert!(data.iter().all(|data| kept_damaged_dirs(data).is_empty()), "a directory was renamed");
 
     // Once one damaged node is repaired, there is a majority again, and the other damaged node is
     // replaced.
     cluster.kill(0);
-    repairable.flip();
+    flipped_bit.flip();
     cluster.start_node(0);
     (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     assert_eq!(cluster.get(1, "/kv/2"), value(2));

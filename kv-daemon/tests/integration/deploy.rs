@@ -33,7 +33,7 @@ fn run_if_installed(program: &str, args: &[&str]) -> Option<Output> {
     output.ok()
 }
 
-/// What `kv-daemon --check` says about these settings.
+/// Runs `kv-daemon --check` with these settings, and returns its output.
 fn check(settings: &Settings, flags: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv-daemon"));
     command.env_clear().envs(settings).args(flags.split_whitespace()).arg("--check");
@@ -54,8 +54,8 @@ fn the_settings_of_the_systemd_unit_are_valid() {
     let unit = read("kv-daemon.service").replace("Environment=", "");
     assert!(unit.contains("\nExecStart=/usr/bin/kv-daemon\n"), "the flags must be checked too");
     let defaults = assignments(&unit);
-    let alone = "the settings are fine: node-8001 at 127.0.0.1:8001, alone, data in /var/lib/kv-daemon/node";
-    assert_eq!(check(&defaults, ""), alone);
+    let expected_alone = "the settings are fine: node-8001 at 127.0.0.1:8001, alone, data in /var/lib/kv-daemon/node";
+    assert_eq!(check(&defaults, ""), expected_alone);
 
     // The examples in `kv-daemon.env` are commented out, so uncomment them.
     let sandbox = Sandbox::new();
@@ -63,13 +63,13 @@ fn the_settings_of_the_systemd_unit_are_valid() {
     assert_eq!(kv(&["dev", "certs", &certificates]).code, Some(0));
     let examples = read("kv-daemon.env").replace("\n#KV_", "\nKV_");
     let examples = assignments(&examples.replace("/etc/kv-daemon", &certificates));
-    for (unused, peers) in [
+    for (omitted_setting, peers) in [
         ("KV_JOIN", "with db1.example:8001 and db2.example:8001 and db3.example:8001"),
         ("KV_PEERS", "joining a cluster"),
     ] {
         let mut settings = defaults.clone();
         settings.extend(examples.clone());
-        assert!(settings.remove(unused).is_some(), "{unused} has no example");
+        assert!(settings.remove(omitted_setting).is_some(), "{omitted_setting} has no example");
         let checked = check(&settings, "");
         assert!(checked.contains(&format!("node1 at db1.example:8001, {peers},")), "{checked}");
     }
@@ -78,8 +78,9 @@ fn the_settings_of_the_systemd_unit_are_valid() {
 #[test]
 fn the_settings_of_the_containers_are_valid() {
     let image = assignments(&read("Dockerfile"));
-    let alone = "the settings are fine: node-8001 at localhost:8001, alone, data in /data/node";
-    assert_eq!(check(&image, ""), alone);
+    let expected_alone =
+        "the settings are fine: node-8001 at localhost:8001, alone, data in /data/node";
+    assert_eq!(check(&image, ""), expected_alone);
 
     let compose = read("compose.yaml");
     let mut settings = image.clone();
@@ -109,7 +110,8 @@ fn the_settings_of_the_containers_are_valid() {
     assert_eq!(check(&settings, ""), expected);
 }
 
-/// The image's health check tests only its own node: it succeeds while the others are down.
+/// The image's health check tests only its own node: the check succeeds while the other nodes are
+/// down.
 #[test]
 fn the_health_check_of_the_image_asks_one_node() {
     let image = read("Dockerfile");
@@ -147,17 +149,17 @@ fn the_metrics_of_the_dashboard_and_the_alerts_exist() {
     // `..._sum` and `..._count`.
     let samples = served.text().lines().filter(|line| !line.starts_with('#'));
     let served: BTreeSet<&str> = samples.filter_map(|line| line.split([' ', '{']).next()).collect();
-    for (file, at_least) in
+    for (file, count_min) in
         [("grafana-dashboard.json", 30), ("alerts.yaml", 15), ("alerts-test.yaml", 15)]
     {
         let text = read(file);
-        let named = metrics(&text);
-        assert!(at_least < named.len(), "{file}: only {named:?} were found");
+        let used_metrics = metrics(&text);
+        assert!(count_min < used_metrics.len(), "{file}: only {used_metrics:?} were found");
         // Most metrics of the process exist only on Linux.
         let is_known = |name: &&&str| {
             served.contains(**name) || (name.starts_with("process_") && !cfg!(target_os = "linux"))
         };
-        let unknown: Vec<&&str> = named.iter().filter(|name| !is_known(name)).collect();
+        let unknown: Vec<&&str> = used_metrics.iter().filter(|name| !is_known(name)).collect();
         assert!(unknown.is_empty(), "{file}: the server has no {unknown:?}");
     }
 }

@@ -31,8 +31,8 @@ struct Block {
     /// The line number of the fence, starting at 1.
     line: usize,
     body: String,
-    /// The last line before the fence that is not empty.
-    before: String,
+    /// The last non-empty line before the opening fence.
+    preceding_line: String,
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn every_block_has_a_language_and_console_blocks_a_reason() {
             let place = format!("{}:{}", page.display(), block.line);
             assert!(!block.language.is_empty(), "{place}: this block has no language");
             if block.language == "console" {
-                let reason = block.before.trim();
+                let reason = block.preceding_line.trim();
                 assert!(
                     reason.starts_with("<!--"),
                     "{place}: the comment with the reason is missing"
@@ -84,7 +84,7 @@ fn blocks_have_a_language_and_a_line_number() {
     let page = "x\n<!-- why -->\n```console\ncargo test\n```\n```sh server\nrun\n```\n";
     let found = blocks(page);
     assert_eq!(found[0].language, "console");
-    assert_eq!((found[0].line, found[0].before.as_str()), (3, "<!-- why -->"));
+    assert_eq!((found[0].line, found[0].preceding_line.as_str()), (3, "<!-- why -->"));
     assert_eq!((found[1].language.as_str(), found[1].body.as_str()), ("sh server", "run\n"));
 }
 
@@ -122,7 +122,7 @@ fn pages() -> Vec<PathBuf> {
 fn blocks(page: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut open: Option<Block> = None;
-    let mut before = String::new();
+    let mut preceding_line = String::new();
     for (number, line) in page.lines().enumerate() {
         match (&mut open, line.trim_start().strip_prefix("```")) {
             (Some(_), Some("")) => blocks.extend(open.take()),
@@ -132,10 +132,10 @@ fn blocks(page: &str) -> Vec<Block> {
                     language: language.trim().to_owned(),
                     line: number + 1,
                     body: String::new(),
-                    before: before.clone(),
+                    preceding_line: preceding_line.clone(),
                 });
             }
-            (None, None) if !line.trim().is_empty() => before = line.to_owned(),
+            (None, None) if !line.trim().is_empty() => preceding_line = line.to_owned(),
             (None, None) => {}
         }
     }
@@ -187,7 +187,8 @@ fn matches(pattern: &str, text: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// The state of a page while it runs. Its servers are stopped on drop.
+/// The state of a documentation page while its commands run. The servers that the page has started
+/// are killed on drop.
 struct Page {
     servers: Vec<Child>,
     ports: BTreeMap<u16, u16>,
@@ -241,7 +242,7 @@ impl Page {
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV_")) {
             bash.env_remove(name);
         }
-        // Commands without a port use the replacement of the default port 8001.
+        // Commands without a port use the free port that stands in for the default port 8001.
         let port = self.ports[&8001].to_string();
         bash.env("KV_SERVER", format!("http://127.0.0.1:{port}"));
         bash.env("KV_DEV_PORT_BASE", &port).env("KV_PORT", port);
@@ -290,10 +291,10 @@ impl Page {
             loop {
                 let output = self.bash(&command).output().unwrap();
                 let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-                let fits = expected
+                let output_matches = expected
                     .as_ref()
                     .is_none_or(|expected| matches(&self.with_real_ports(expected), &printed));
-                if output.status.success() && fits {
+                if output.status.success() && output_matches {
                     break;
                 }
                 let errors = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -310,14 +311,16 @@ impl Page {
     /// Replaces the ports of the page by the real ones.
     fn with_real_ports(&self, text: &str) -> String {
         let mut replaced = text.to_owned();
-        for written in self.ports.keys() {
+        for documented_port in self.ports.keys() {
             // First insert a placeholder, which cannot be confused with another port.
-            replaced =
-                replaced.replace(&written.to_string(), &format!("\u{1}{}\u{2}", written - 8000));
+            replaced = replaced.replace(
+                &documented_port.to_string(),
+                &format!("\u{1}{}\u{2}", documented_port - 8000),
+            );
         }
-        for (written, real) in &self.ports {
-            replaced =
-                replaced.replace(&format!("\u{1}{}\u{2}", written - 8000), &real.to_string());
+        for (documented_port, real) in &self.ports {
+            replaced = replaced
+                .replace(&format!("\u{1}{}\u{2}", documented_port - 8000), &real.to_string());
         }
         replaced
     }

@@ -79,7 +79,7 @@ fn the_transport_of_the_daemon_passes_the_conformance_test() {
 }
 
 #[test]
-fn the_web_counter_adds_and_says_when_it_cannot() {
+fn the_web_counter_adds_and_reports_an_error_after_its_node_stopped() {
     let (dir, transport) =
         (tempfile::tempdir().unwrap(), TcpTransport::bind("127.0.0.1:0").unwrap());
     let options = MemberOptions {

@@ -27,18 +27,22 @@ fn flags(key_file: &Path) -> Vec<String> {
 fn assert_nothing_is_readable(data: &Path) {
     for (path, bytes) in contents(data) {
         for text in [SECRET, "color", "node1"] {
-            let found = bytes.windows(text.len()).any(|window| window == text.as_bytes());
-            assert!(!found, "{text:?} is readable in {}", path.display());
+            let is_readable = bytes.windows(text.len()).any(|window| window == text.as_bytes());
+            assert!(!is_readable, "{text:?} is readable in {}", path.display());
         }
     }
 }
 
-/// Checks that the node exits with code 12, logs the text `part`, and changes nothing.
-fn assert_refuses(setup: &Setup, flags: Vec<String>, part: &str) {
+/// Checks that the node exits with code 12, logs the text `expected_text`, and changes nothing.
+fn assert_refuses(setup: &Setup, flags: Vec<String>, expected_text: &str) {
     let before = contents(&setup.data);
     let (exit, daemon) = Setup { flags, ..setup.clone() }.run();
     assert_eq!(exit, Exit::Code(12), "{}", daemon.stderr());
-    assert!(daemon.stderr().contains(part), "{part:?} is missing: {}", daemon.stderr());
+    assert!(
+        daemon.stderr().contains(expected_text),
+        "{expected_text:?} is missing: {}",
+        daemon.stderr()
+    );
     assert_eq!(before, contents(&setup.data), "something on disk was changed");
 }
 
@@ -61,9 +65,9 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
     assert_refuses(&setup, flags(&other), "another secret");
     fs::write(&other, [8; 31]).expect("the key file can be written");
     assert_refuses(&setup, flags(&other), "31 bytes");
-    let open = Setup::new(sandbox.root(), "open", sandbox.port());
-    open.start().wait_ready();
-    assert_refuses(&open, flags(&key), "not encrypted");
+    let unencrypted = Setup::new(sandbox.root(), "open", sandbox.port());
+    unencrypted.start().wait_ready();
+    assert_refuses(&unencrypted, flags(&key), "not encrypted");
 
     let data = setup.data.display().to_string();
     let with_key = ["--encryption-key-file", &key.display().to_string()];
@@ -84,7 +88,7 @@ fn an_encrypted_directory_can_be_read_only_with_its_key_file() {
 
 /// The node that replaces a damaged node encrypts its new directory too.
 #[test]
-fn a_damaged_node_of_an_encrypted_cluster_takes_its_place_again() {
+fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     let mut cluster = Cluster::prepare(3, &[]);
     let key = key_file(&cluster.sandbox, "key", 7);
     (0..3).for_each(|i| cluster.setup(i).flags = flags(&key));

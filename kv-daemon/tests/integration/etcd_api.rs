@@ -30,7 +30,7 @@ fn every_method_checks_the_token() {
         |kind: &str| json!({ "failure": [{ "request_txn": { "success": [{ kind: key }] } }] });
     // The third column lists the accepted tokens: r = reader, w = writer, a = admin, o = writer
     // that is limited to other keys (the prefix `log/`).
-    for (paths, body, served) in [
+    for (paths, body, accepted_tokens) in [
         ("kv/range", &key, "rwa"),
         ("kv/range", &json!({ "key": base64("log/"), "range_end": "AA==" }), "rwa"),
         ("kv/range", &json!({ "key": base64("log/"), "range_end": base64("log0") }), "rwao"),
@@ -65,20 +65,26 @@ fn every_method_checks_the_token() {
                 assert_ne!(status, 500, "{path}");
                 assert_eq!(
                     [401, 403].contains(&status),
-                    !served.contains(name),
+                    !accepted_tokens.contains(name),
                     "{path} {body} as {name}"
                 );
             }
         }
     }
-    let ask = |who: usize, path: &str, body: Value| {
-        let token = format!("Authorization: {}", tokens[who]);
+    let ask = |token_index: usize, path: &str, body: Value| {
+        let token = format!("Authorization: {}", tokens[token_index]);
         node.ask("POST", &format!("/v3/{path}"), &[&token], body.to_string().as_bytes()).json()
     };
     ask(1, "lease/grant", lease);
     ask(1, "kv/put", json!({ "key": "YQ==", "lease": 7 }));
-    let keys = |who| ask(who, "lease/timetolive", json!({ "ID": 7, "keys": true }))["keys"].take();
-    assert_eq!([keys(0), keys(3)], [json!(["YQ=="]), Value::Null], "a token sees only its keys");
+    let keys = |token_index| {
+        ask(token_index, "lease/timetolive", json!({ "ID": 7, "keys": true }))["keys"].take()
+    };
+    assert_eq!(
+        [keys(0), keys(3)],
+        [json!(["YQ=="]), Value::Null],
+        "a token must see only its keys"
+    );
     let login = |name| {
         post(node.port(), "auth/authenticate", json!({ "name": name, "password": tokens[3] }))
     };
@@ -102,11 +108,11 @@ fn every_method_checks_the_token() {
 fn members_are_changed_through_a_follower() {
     let mut cluster = Cluster::start(4, &[]);
     let leader = cluster.wait_leader();
-    let (port, leaving) = (cluster.ports()[(leader + 1) % 4], cluster.name((leader + 2) % 4));
+    let (port, leaving_name) = (cluster.ports()[(leader + 1) % 4], cluster.name((leader + 2) % 4));
     let change = |path: &str, body: Value| {
         let ask = || post(port, &format!("cluster/member/{path}"), body.clone());
         let answer = wait_for(path, || Some(ask()).filter(|it| it.get("error").is_none()));
-        answer["members"].as_array().unwrap().iter().find(|it| it["name"] == leaving).cloned()
+        answer["members"].as_array().unwrap().iter().find(|it| it["name"] == leaving_name).cloned()
     };
     let member = change("list", json!({})).unwrap();
     assert_eq!(change("remove", member.clone()), None);
@@ -140,10 +146,10 @@ fn single_keys_reach_their_cluster_and_ranges_need_a_tag() {
 #[test]
 fn requests_beyond_the_limits_are_refused() {
     let node = OneNode::start("--quota 1MiB --max-value-size 512KiB");
-    let (port, long) = (node.port(), base64([7; 5000]));
+    let (port, long_key) = (node.port(), base64([7; 5000]));
     let nested = (0..8).fold(json!({}), |it, _| json!({ "success": [{ "request_txn": it }] }));
     for (path, request, why) in [
-        ("kv/put", json!({ "key": long }), "at most 4096"),
+        ("kv/put", json!({ "key": long_key }), "at most 4096"),
         ("kv/put", json!({ "key": "!" }), "Invalid"),
         ("kv/put", json!({ "key": "YQ==", "value": base64(vec![7; 600_000]) }), "too large"),
         ("kv/txn", nested, "at most 8 levels"),
@@ -153,8 +159,11 @@ fn requests_beyond_the_limits_are_refused() {
         let answer = post(port, path, request);
         assert!(answer["error"].as_str().is_some_and(|it| it.contains(why)), "{why}: {answer}");
     }
-    let deleted =
-        post(port, "kv/deleterange", json!({ "key": long, "range_end": long, "prev_kv": true }));
+    let deleted = post(
+        port,
+        "kv/deleterange",
+        json!({ "key": long_key, "range_end": long_key, "prev_kv": true }),
+    );
     assert_eq!(deleted["header"]["revision"], "1");
     let unknown = Grpc::to(port).call::<StatusResponse>("Auth/UserList", &StatusRequest {});
     assert_eq!(unknown.unwrap_err().code, Code::Unimplemented);
@@ -166,7 +175,7 @@ fn requests_beyond_the_limits_are_refused() {
 }
 
 #[test]
-fn kv_prints_the_same_over_grpc() {
+fn kv_prints_the_same_over_grpc_as_over_http() {
     let sandbox = Sandbox::new();
     let port = sandbox.port();
     let (http, grpc) = (OneNode::start(""), OneNode::start(&format!("--grpc-port {port}")));

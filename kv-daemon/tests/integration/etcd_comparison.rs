@@ -15,7 +15,7 @@ use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
 use crate::support::random::Random;
 
-/// At most 12 keys, because etcd's sort is stable only up to 12 items.
+/// There must be at most 12 keys, because etcd's sort is stable only up to 12 items.
 const KEYS: [&[u8]; 10] = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"c", b"d", b"\xff"];
 /// The id of a lease that is never revoked. Put operations inside transactions use it.
 const PERMANENT_LEASE: i64 = 99;
@@ -120,6 +120,7 @@ fn comparable(mut json: Value) -> Value {
     json
 }
 
+/// Generates random requests.
 struct Operations {
     random: Random,
     revision: i64,
@@ -136,8 +137,8 @@ impl Operations {
                 json!({ "key": key, "range_end": self.end(), "prev_kv": self.one_in(2) }),
             ),
             60..85 => {
-                let deletes = self.one_in(4);
-                ("kv/txn", self.transaction(2, deletes))
+                let writes_are_deletes = self.one_in(4);
+                ("kv/txn", self.transaction(2, writes_are_deletes))
             }
             85 => {
                 let put = json!({ "request_put": { "key": key } });
@@ -179,9 +180,10 @@ impl Operations {
 
     fn put(&mut self, key: String, lease: i64, may_fail: bool) -> Value {
         let (ignore_value, ignore_lease) = (self.one_in(12), self.one_in(12));
-        let is_wrong = may_fail && self.one_in(4);
-        let value = if ignore_value && !is_wrong { String::new() } else { self.value() };
-        let lease = match self.one_in(3) && (!ignore_lease || is_wrong) {
+        let allows_conflicting_fields = may_fail && self.one_in(4);
+        let value =
+            if ignore_value && !allows_conflicting_fields { String::new() } else { self.value() };
+        let lease = match self.one_in(3) && (!ignore_lease || allows_conflicting_fields) {
             true => lease,
             false => 0,
         };
@@ -191,22 +193,26 @@ impl Operations {
         })
     }
 
-    /// A random transaction. Its writes are all deletes if `deletes` is set, and all puts
-    /// otherwise.
-    fn transaction(&mut self, depth: u32, deletes: bool) -> Value {
+    /// A random transaction. Its writes are all deletes if `writes_are_deletes` is set, and all
+    /// puts otherwise.
+    fn transaction(&mut self, depth: u32, writes_are_deletes: bool) -> Value {
         let compare: Vec<Value> = (0..self.random.below(3)).map(|_| self.compare()).collect();
-        let [success, failure] = [4, 3].map(|most| {
-            (0..self.random.below(most)).map(|_| self.operation(depth, deletes)).collect::<Vec<_>>()
+        let [success, failure] = [4, 3].map(|count_limit| {
+            (0..self.random.below(count_limit))
+                .map(|_| self.operation(depth, writes_are_deletes))
+                .collect::<Vec<_>>()
         });
         json!({ "compare": compare, "success": success, "failure": failure })
     }
 
-    fn operation(&mut self, depth: u32, deletes: bool) -> Value {
+    fn operation(&mut self, depth: u32, writes_are_deletes: bool) -> Value {
         let key = base64(self.pick(&KEYS));
         match self.random.below(8) {
-            0 if 0 < depth => json!({ "request_txn": self.transaction(depth - 1, deletes) }),
-            0..4 => json!({ "request_range": self.range(deletes) }),
-            _ if deletes => {
+            0 if 0 < depth => {
+                json!({ "request_txn": self.transaction(depth - 1, writes_are_deletes) })
+            }
+            0..4 => json!({ "request_range": self.range(writes_are_deletes) }),
+            _ if writes_are_deletes => {
                 let delete =
                     json!({ "key": key, "range_end": self.end(), "prev_kv": self.one_in(2) });
                 json!({ "request_delete_range": delete })
@@ -233,6 +239,7 @@ impl Operations {
         if self.one_in(100) { String::new() } else { base64(self.pick(&KEYS)) }
     }
 
+    /// A random `range_end`. Half of the time it is empty, which selects a single key.
     fn end(&mut self) -> String {
         if self.one_in(2) { String::new() } else { base64(self.pick(&KEYS)) }
     }

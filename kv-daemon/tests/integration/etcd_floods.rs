@@ -41,7 +41,8 @@ fn call(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
     [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()
 }
 
-/// Sends frames until the node closes the connection or stops reading. Never reads.
+/// Sends frames until the node closes the connection or stops reading. Never reads from the
+/// connection.
 fn flood(port: u16, frames: &[u8]) -> TcpStream {
     let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
     connection.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -53,12 +54,12 @@ fn flood(port: u16, frames: &[u8]) -> TcpStream {
 /// Runs only on Linux, because the memory metric exists only there.
 #[cfg(target_os = "linux")]
 #[test]
-fn floods_take_no_more_memory_than_their_connection_may() {
+fn floods_stay_within_the_memory_limit_of_their_connection() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.wait_leader();
     let port = cluster.ports()[0];
-    let healthy = Grpc::to(port);
-    healthy.put("a", &vec![7; 1 << 20]);
+    let normal_client = Grpc::to(port);
+    normal_client.put("a", &vec![7; 1 << 20]);
     let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
     let get = Encoding::Grpc.encode(&message::<RangeRequest>(json!({ "key": "YQ==" })));
     let create = json!({ "create_request": { "key": "YQ==", "start_revision": 1 } });
@@ -66,15 +67,17 @@ fn floods_take_no_more_memory_than_their_connection_may() {
     let streams = |count: u32, frames: &dyn Fn(u32) -> Vec<u8>| {
         (0..count).flat_map(|n| frames(2 * n + 1)).collect::<Vec<u8>>()
     };
+    // Error code 8 is `CANCEL`.
     let reset = |id| frame(RESET, 0, id, &[0, 0, 0, 8]);
-    let begun = call(1, "KV/Put", &[0, 0, 99, 0, 0]);
+    // A gRPC message header that announces about 6 MiB, without the message itself.
+    let unfinished_put = call(1, "KV/Put", &[0, 0, 99, 0, 0]);
     let mut random = Random::new(1);
     for (name, frames) in [
         ("half sent", streams(20_000, &|id| call(id, "KV/Put", &[0, 0, 99, 0, 0, 1]))),
         ("pings", frame(PING, 0, 0, &[0; 8]).repeat(50_000)),
         ("settings", frame(SETTINGS, 0, 0, &[]).repeat(50_000)),
-        ("empty frames", [&begun[..], &frame(DATA, 0, 1, &[]).repeat(500_000)].concat()),
-        ("tiny frames", [&begun[..], &frame(DATA, 0, 1, &[0]).repeat(500_000)].concat()),
+        ("empty frames", [&unfinished_put[..], &frame(DATA, 0, 1, &[]).repeat(500_000)].concat()),
+        ("tiny frames", [&unfinished_put[..], &frame(DATA, 0, 1, &[0]).repeat(500_000)].concat()),
         (
             "endless headers",
             [
@@ -95,14 +98,14 @@ fn floods_take_no_more_memory_than_their_connection_may() {
         if name == "unread events" {
             wait_until("the watches have begun", || 0 < metric("kv_watchers"));
         }
-        let mut most = before;
+        let mut peak_memory = before;
         for _ in 0..50 {
-            healthy.put("b", b"1");
-            most = most.max(metric("process_resident_memory_bytes"));
+            normal_client.put("b", b"1");
+            peak_memory = peak_memory.max(metric("process_resident_memory_bytes"));
         }
-        println!("{name}: {} MiB more", (most - before) >> 20);
+        println!("{name}: {} MiB more", (peak_memory - before) >> 20);
         let mib_max = if name.starts_with("unread") || name == "resets" { 192 } else { 24 };
-        assert!(most - before < mib_max << 20, "{name}");
+        assert!(peak_memory - before < mib_max << 20, "{name}");
         drop(connection);
     }
     assert!(0 < metric(r#"kv_etcd_calls_total{method="KV/Range",code="Unavailable"}"#));
@@ -110,12 +113,12 @@ fn floods_take_no_more_memory_than_their_connection_may() {
 }
 
 #[test]
-fn bad_requests_are_refused_and_their_connection_goes_on() {
+fn bad_requests_are_refused_and_their_connection_stays_usable() {
     let node = OneNode::start_with("", |config| config.http.body_timeout = Duration::from_secs(2));
     let grpc = Grpc::to(node.port());
-    let code = |bytes: &'static [u8], is_all| {
+    let code = |bytes: &'static [u8], ends_stream| {
         let mut call = grpc.open("KV/Put");
-        call.send_bytes(bytes.into(), is_all);
+        call.send_bytes(bytes.into(), ends_stream);
         grpc.wait(call.receive::<PutResponse>()).unwrap_err().code
     };
     for _ in 0..1000 {
@@ -124,8 +127,9 @@ fn bad_requests_are_refused_and_their_connection_goes_on() {
         }
         assert_eq!(code(b"\x01\0\0\0\0", true), Code::Unimplemented);
         drop(grpc.watch(json!({})));
-        let half = b"POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n{";
-        node.connect().send(half).unwrap();
+        let unfinished_request =
+            b"POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n{";
+        node.connect().send(unfinished_request).unwrap();
     }
     assert_eq!(code(b"\0\0\0\0\x09", false), Code::DeadlineExceeded);
     assert_eq!(node.ask("POST", "/v3/kv/put", &[], &[b'['; 9000]).status, 400);
@@ -136,13 +140,13 @@ fn bad_requests_are_refused_and_their_connection_goes_on() {
 }
 
 #[test]
-fn calls_without_a_token_have_little_memory() {
+fn login_calls_cannot_use_up_the_memory_of_other_calls() {
     let node = OneNode::start("");
-    let (hog, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
+    let (greedy_client, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
     let logins =
         |grpc: &Grpc| (0..1000).map(|_| grpc.open("Auth/Authenticate")).collect::<Vec<_>>();
-    let _waiting = logins(&hog);
-    hog.put("a", b"1");
+    let _waiting = logins(&greedy_client);
+    greedy_client.put("a", b"1");
     let mut refused = logins(&other);
     let last = other.wait(refused[999].receive::<PutResponse>());
     assert_eq!(last.unwrap_err().code, Code::ResourceExhausted);
@@ -171,15 +175,15 @@ fn half_sent_requests_leave_memory_for_the_responses_to_others() {
         config.http.bodies_bytes_max = 1 << 20;
         config.http.body_timeout = TIMEOUT;
     });
-    let (hog, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
+    let (greedy_client, other) = (Grpc::to(node.port()), Grpc::to(node.port()));
     other.put("a", &vec![7; 500 << 10]);
     // Each call announces 8 MiB and sends 200 KiB. Together they need more memory than there is.
-    let mut calls = [(); 8].map(|()| hog.open("KV/Range"));
+    let mut calls = [(); 8].map(|()| greedy_client.open("KV/Range"));
     for call in &mut calls {
         call.send_bytes([&[0, 0, 128, 0, 0], &[0; 200 << 10][..]].concat().into(), false);
     }
     let answers = calls.iter_mut().map(|call| Box::pin(call.receive::<RangeResponse>()));
-    let (refused, ..) = hog.wait(futures_util::future::select_all(answers));
+    let (refused, ..) = greedy_client.wait(futures_util::future::select_all(answers));
     assert_eq!(refused.unwrap_err().code, Code::ResourceExhausted);
 
     let get = message::<RangeRequest>(json!({ "key": "YQ==" }));
@@ -188,7 +192,7 @@ fn half_sent_requests_leave_memory_for_the_responses_to_others() {
 
 /// Regression: a short response used to wait forever if the client's flow-control window was zero.
 #[test]
-fn a_call_ends_if_its_client_has_no_room_for_a_short_response() {
+fn a_call_ends_if_the_flow_control_window_of_its_client_stays_zero() {
     let node = OneNode::start_with("", |config| config.http.write_timeout = Duration::from_secs(1));
     let window_of_zero = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
     let get = Encoding::Grpc.encode(&message::<RangeRequest>(json!({ "key": "YQ==" })));

@@ -1,4 +1,5 @@
-//! Watches of etcd's API: whole revisions, fragments, progress, compaction, and how streams end.
+//! Watches of etcd's API: one response per revision, fragments (a revision split over several
+//! responses), progress, compaction, and how streams end.
 
 use kv_proto::status::Status;
 use kv_proto::{WatchRequest, WatchResponse};
@@ -18,7 +19,7 @@ fn revisions(response: &WatchResponse) -> Vec<i64> {
 }
 
 #[test]
-fn a_revision_is_only_split_into_fragments() {
+fn a_revision_spans_several_responses_only_if_fragments_are_requested() {
     let node = OneNode::start("");
     let grpc = Grpc::to(node.port());
     // A watch reads 1,000 changes at a time, so some of these revisions span several reads.
@@ -35,7 +36,7 @@ fn a_revision_is_only_split_into_fragments() {
         let (mut seen, mut has_fragments) = (Vec::new(), false);
         while seen.len() < expected.len() {
             let response = grpc.next(&mut watch);
-            assert_eq!(response.watch_id, 0, "the progress comes after all events");
+            assert_eq!(response.watch_id, 0, "the progress response must come after all events");
             seen.extend(revisions(&response));
             assert!(response.fragment || expected.get(seen.len()) != seen.last());
             has_fragments |= response.fragment;
@@ -66,22 +67,23 @@ fn one_stream_has_many_watches() {
     assert_eq!((deleted.watch_id, revisions(&deleted)), (0, vec![3]));
     assert_eq!(deleted.events[0].prev_kv.as_ref().unwrap().value, "1");
 
-    let quiet = grpc.next(&mut grpc.watch(json!({ "key": key, "progress_notify": true })));
-    assert_eq!((revisions(&quiet), quiet.header.unwrap().revision), (vec![], 3));
+    let quiet_watch = grpc.next(&mut grpc.watch(json!({ "key": key, "progress_notify": true })));
+    assert_eq!((revisions(&quiet_watch), quiet_watch.header.unwrap().revision), (vec![], 3));
 }
 
 #[test]
 fn compaction_only_ends_watches_that_lose_events() {
     let node = OneNode::start("");
     let grpc = Grpc::to(node.port());
-    let [mut quiet, mut busy] = ["a", "b"].map(|key| grpc.watch(json!({ "key": base64(key) })));
+    let [mut quiet_watch, mut busy_watch] =
+        ["a", "b"].map(|key| grpc.watch(json!({ "key": base64(key) })));
     for _ in 0..3 {
         grpc.put("b", b"");
-        grpc.next(&mut busy);
+        grpc.next(&mut busy_watch);
     }
     post(node.port(), "kv/compaction", json!({ "revision": 4 }));
     grpc.put("a", b"");
-    assert_eq!(revisions(&grpc.next(&mut quiet)), [5]);
+    assert_eq!(revisions(&grpc.next(&mut quiet_watch)), [5]);
     let from = |start: u64| {
         grpc.next(&mut grpc.watch(json!({ "key": base64("b"), "start_revision": start })))
     };

@@ -58,8 +58,8 @@ fn liveness_and_readiness() {
     }
     let verbose = node.get("/readyz?verbose");
     assert_eq!(verbose.text(), "[+]node ok\n[+]storage ok\n[+]leader ok\n[+]applied ok\nok\n");
-    let fewer = node.get("/readyz?verbose&noleader&exclude=applied,storage");
-    assert_eq!(fewer.text(), "[+]node ok\nok\n");
+    let with_exclusions = node.get("/readyz?verbose&noleader&exclude=applied,storage");
+    assert_eq!(with_exclusions.text(), "[+]node ok\nok\n");
     assert_eq!(node.get("/readyz?exclude=disk").problem(), "invalid");
 }
 
@@ -114,7 +114,7 @@ fn documented_metrics() -> Vec<&'static str> {
     let (_, section) = page.split_once("\n## Metrics\n").unwrap();
     let table = section.lines().skip_while(|line| !line.starts_with('|'));
     let rows = table.take_while(|line| line.starts_with('|')).skip(2);
-    // The first cell of a row has names with labels: `name{label}`, `name`
+    // The first cell of a row lists metric names, with or without labels: `name{label}`, `name`.
     let cells = rows.map(|row| row.split('|').nth(1).unwrap());
     let names = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     let mut names: Vec<&str> = names.map(|name| name.split('{').next().unwrap()).collect();

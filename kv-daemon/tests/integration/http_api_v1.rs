@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::support::one_node::OneNode;
 
 #[test]
-fn keys_have_all_their_parameters_and_conditions() {
+fn key_requests_support_all_parameters_and_conditions() {
     let node = OneNode::start("--max-value-size 1KiB");
     let (one, two) = (br#"{"key":"a/1","value":"b25l"}"#, br#"{"value":"dHdv"}"#);
     assert_eq!(node.put("/api/v1/kv/a/1?cas=0&ttl=1h", one).status, 201);

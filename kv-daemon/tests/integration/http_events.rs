@@ -1,4 +1,5 @@
-//! `GET /events`: what it sends, what it hides from a token, and when it ends.
+//! `GET /events`: which events the stream sends, what it hides from a limited token, and when it
+//! ends.
 
 use serde_json::{Value, json};
 
@@ -9,7 +10,7 @@ use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::{wait_for, wait_until};
 
-/// An open `GET /events`.
+/// The response stream of a `GET /events` request.
 struct Events(Connection);
 
 impl Events {
@@ -31,14 +32,14 @@ impl Events {
     }
 
     /// Skips events until one with this name meets the condition.
-    fn find(&mut self, wanted: &str, fits: impl Fn(&Value) -> bool) -> Value {
-        wait_for(&format!("an event {wanted} fits"), || {
+    fn find(&mut self, wanted: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        wait_for(&format!("an event {wanted} meets the condition"), || {
             let (name, data) = self.next().expect("the stream continues");
-            (name == wanted && fits(&data)).then_some(data)
+            (name == wanted && condition(&data)).then_some(data)
         })
     }
 
-    /// Each entry of the next `entries` event, as its kind and its key.
+    /// Each Raft log entry in the next `entries` event, as its kind and its key.
     fn entries(&mut self) -> Vec<String> {
         let entries = self.find("entries", |_| true);
         let line = |entry: &Value| {
@@ -109,7 +110,7 @@ fn a_token_sees_only_its_own_keys_and_only_while_it_is_valid() {
 }
 
 #[test]
-fn streams_are_limited_and_a_closed_one_makes_room() {
+fn the_number_of_streams_is_limited_and_closing_one_allows_another() {
     let node = OneNode::start("");
     let mut open: Vec<Events> = (0..40).map_while(|_| Events::open(node.port(), "")).collect();
     assert_eq!(open.len(), 32);
@@ -118,7 +119,7 @@ fn streams_are_limited_and_a_closed_one_makes_room() {
 }
 
 #[test]
-fn a_follower_reports_the_cursors_of_all_members_and_the_next_election() {
+fn a_follower_reports_the_log_indexes_of_all_members_and_the_next_election() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();
     let follower = cluster.others(leader)[0];
@@ -126,15 +127,15 @@ fn a_follower_reports_the_cursors_of_all_members_and_the_next_election() {
     cluster.put(leader, "/kv/a", b"1");
     let written = cluster.health(leader).unwrap().commit_index;
     let all_have_applied = |status: &Value| {
-        let cursors = ["match_index", "commit_index", "applied_index"];
+        let indexes = ["match_index", "commit_index", "applied_index"];
         status["members"].as_array().unwrap().iter().all(|member| {
-            let has_reached = |cursor: &&str| Some(written) <= member[cursor].as_u64();
-            member["term"] == status["term"] && cursors.iter().all(has_reached)
+            let has_reached = |index: &&str| Some(written) <= member[index].as_u64();
+            member["term"] == status["term"] && indexes.iter().all(has_reached)
         })
     };
     let status = events.find("status", all_have_applied);
     assert_eq!(status["id"], cluster.name(follower));
-    wait_until("/cluster/status of the leader has the same cursors", || {
+    wait_until("/cluster/status of the leader has the same indexes", || {
         let leader = cluster.wait_leader();
         all_have_applied(&cluster.call(leader, &Request::get("/cluster/status")).json())
     });

@@ -50,7 +50,7 @@ fn a_value_is_created_replaced_read_and_deleted() {
     let gone = node.get("/kv/app/color");
     assert_eq!((gone.status, gone.problem().as_str()), (404, "no-key"));
     assert_eq!((gone.header("kv-revision"), gone.json()["revision"].clone()), ("4", json!(4)));
-    assert!(gone.json().get("outcome").is_none(), "errors of reads have no outcome");
+    assert!(gone.json().get("outcome").is_none(), "the error of a read must have no outcome");
 }
 
 #[test]
@@ -75,26 +75,26 @@ fn a_write_with_a_failed_condition_changes_nothing() {
         let lines = if line.is_empty() { vec![] } else { vec![line] };
         node.ask("PUT", &format!("/kv/a{query}"), &lines, b"x")
     };
-    let failed = |reply: Response, current: Value| {
+    let assert_failed = |reply: Response, current: Value| {
         assert_eq!((reply.status, reply.problem().as_str()), (412, "precondition"));
         let json = reply.json();
         assert_eq!(json["outcome"], "not_applied");
         assert_eq!(json.get("current_revision").cloned().unwrap_or_default(), current);
     };
-    failed(put("if-match: *", ""), json!(null));
-    failed(put("if-match: \"2\"", ""), json!(null));
-    failed(put("", "?cas=2"), json!(null));
+    assert_failed(put("if-match: *", ""), json!(null));
+    assert_failed(put("if-match: \"2\"", ""), json!(null));
+    assert_failed(put("", "?cas=2"), json!(null));
     assert_eq!(put("if-none-match: *", "").status, 201);
-    failed(put("if-none-match: *", ""), json!(2));
-    failed(put("", "?cas=0"), json!(2));
-    failed(put("if-match: \"3\"", ""), json!(2));
+    assert_failed(put("if-none-match: *", ""), json!(2));
+    assert_failed(put("", "?cas=0"), json!(2));
+    assert_failed(put("if-match: \"3\"", ""), json!(2));
     assert_eq!(put("if-match: \"7\", \"2\"", "").header("etag"), "\"3\"");
     assert_eq!(put("", "?cas=3").header("etag"), "\"4\"");
     assert_eq!(put("if-match: *", "").header("etag"), "\"5\"");
-    failed(put("if-none-match: \"5\"", ""), json!(5));
+    assert_failed(put("if-none-match: \"5\"", ""), json!(5));
 
     let delete = |query: &str| node.ask("DELETE", &format!("/kv/a{query}"), &[], b"");
-    failed(delete("?cas=4"), json!(5));
+    assert_failed(delete("?cas=4"), json!(5));
     assert_eq!(delete("?cas=5").json(), json!({"deleted": 1, "revision": 6}));
     assert_eq!(
         node.get("/health").json()["revision"],
@@ -117,7 +117,7 @@ fn reads_can_be_conditional() {
 }
 
 #[test]
-fn invalid_parameters_and_headers_are_named() {
+fn an_error_names_the_invalid_parameter_or_header() {
     let node = OneNode::start("");
     let rows: [(&str, &str, &[&str], &str); 16] = [
         ("PUT", "/kv/a?csa=1", &[], "`csa`"),
@@ -137,16 +137,16 @@ fn invalid_parameters_and_headers_are_named() {
         ("GET", "/health?prety", &[], "`prety`"),
         ("GET", "/kv?prefix=%zz", &[], "hex digits"),
     ];
-    for (method, target, lines, part) in rows {
+    for (method, target, lines, expected_text) in rows {
         let reply = node.ask(method, target, lines, b"");
         assert_eq!((reply.status, reply.problem().as_str()), (400, "invalid"), "{target}");
         let json = reply.json();
-        assert!(json["detail"].as_str().unwrap().contains(part), "{target}: {json}");
+        assert!(json["detail"].as_str().unwrap().contains(expected_text), "{target}: {json}");
         if method == "PUT" {
             assert_eq!(json["outcome"], "not_applied", "{target}");
         }
     }
-    assert_eq!(node.get("/kv/a").status, 404, "no refused request may write");
+    assert_eq!(node.get("/kv/a").status, 404, "a refused request has written the key");
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn keys_are_listed_as_folders_and_as_lines() {
 }
 
 #[test]
-fn a_read_tells_caches_that_it_depends_on_accept() {
+fn a_read_response_has_the_header_vary_accept() {
     let node = OneNode::start("");
     node.put("/kv/a", b"1");
     for header in ["Accept: */*", "Accept: application/json", "If-None-Match: *"] {

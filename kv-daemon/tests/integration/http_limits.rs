@@ -44,14 +44,14 @@ fn a_body_that_stalls_is_refused_with_408() {
 fn a_connection_above_the_limit_is_refused_with_503() {
     let node = OneNode::start_with("", |config| config.http.connections_max = 2);
     // Connections that the test opened while the node was starting may still be closing, so retry.
-    let mut held: Vec<Connection> = Vec::new();
+    let mut open_connections: Vec<Connection> = Vec::new();
     wait_until("two connections are held", || {
         let mut client = node.connect();
         let _ = client.send(b"GET /health HTTP/1.1\r\nhost: test\r\n\r\n");
         if client.receive("GET").is_ok_and(|reply| reply.status == 200) {
-            held.push(client);
+            open_connections.push(client);
         }
-        held.len() == 2
+        open_connections.len() == 2
     });
     let reply = node.connect().call(&Request::get("/health")).unwrap();
     assert_eq!((reply.status, reply.header("retry-after")), (503, "1"));
@@ -76,9 +76,9 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     // Other nodes can still connect. Otherwise clients could prevent an election.
     let mut peer = node.connect();
     assert_eq!(peer.call(&Request::get("/raft/hello")).unwrap().status, 200);
-    assert!(peer.wait_closed(), "a peer gets one answer, so that the next peer can connect");
+    assert!(peer.wait_closed(), "the connection of a peer must be closed after one answer");
 
-    held.pop();
+    open_connections.pop();
     wait_until("a new connection is accepted again", || {
         let mut client = node.connect();
         let _ = client.send(b"GET /health HTTP/1.1\r\nhost: test\r\n\r\n");
@@ -86,7 +86,8 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     });
 }
 
-/// Only received bytes count: slow clients that announce large bodies do not block others.
+/// Uploads share a memory budget. Only received bytes count against it, so slow clients that
+/// announce large bodies do not block others.
 #[test]
 fn large_bodies_share_a_budget() {
     let node = OneNode::start_with("", |config| {
@@ -109,17 +110,17 @@ fn large_bodies_share_a_budget() {
             reply.status == expected
         })
     };
-    let announced: Vec<_> = (0..5).map(|_| begin_upload(1000)).collect();
-    assert!(small_upload_gets(201), "announced bodies take no memory");
+    let barely_started_uploads: Vec<_> = (0..5).map(|_| begin_upload(1000)).collect();
+    assert!(small_upload_gets(201), "bytes that were only announced must take no memory");
     // The memory of the previous upload may still be in use, so retry.
-    let mut arrived = wait_for("there is no memory left for another upload", || {
+    let mut almost_done_upload = wait_for("there is no memory left for another upload", || {
         let client = begin_upload(900_000);
         small_upload_gets(429).then_some(client)
     });
-    arrived.send(&[0; 100_000]).unwrap();
-    assert_eq!(arrived.receive("PUT").unwrap().status, 201);
+    almost_done_upload.send(&[0; 100_000]).unwrap();
+    assert_eq!(almost_done_upload.receive("PUT").unwrap().status, 201);
     wait_until("the budget is free again", || small_upload_gets(200));
-    drop(announced);
+    drop(barely_started_uploads);
 }
 
 #[test]
@@ -137,7 +138,11 @@ fn json_responses_that_nobody_reads_take_limited_memory() {
     slow.read_head().unwrap();
     let refused = json();
     assert_eq!((refused.status, refused.header("retry-after")), (429, "1"));
-    assert_eq!(node.get("/kv/large").body, value, "raw values share the memory of the store");
+    assert_eq!(
+        node.get("/kv/large").body,
+        value,
+        "a raw value needs no extra memory, so it must be served"
+    );
     drop(slow);
     wait_until("the memory is free again", || json().status == 200);
 }
@@ -170,7 +175,11 @@ fn malformed_requests_end_only_their_own_connection() {
 fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
     let node = OneNode::start("--quota 1MiB");
     let value = vec![b'v'; 100_000];
-    assert_eq!(node.put("/kv/too-large", &vec![0; 2 << 20]).status, 507, "larger than the quota");
+    assert_eq!(
+        node.put("/kv/too-large", &vec![0; 2 << 20]).status,
+        507,
+        "a value larger than the quota must be refused"
+    );
     let mut keys = 0;
     let refused = loop {
         let reply = node.put(&format!("/kv/k{keys}"), &value);

@@ -41,15 +41,15 @@ fn ten_thousand_keys_are_written_in_one_step() {
 #[test]
 fn a_condition_decides_which_operations_are_executed() {
     let node = OneNode::start("");
-    let take = json!({
+    let take_lock = json!({
         "compare": [{"key": "lock", "target": "version", "value": 0}],
         "success": [{"put": {"key": "lock", "value": "me"}}, {"put": {"key_b64": "/w==", "value_b64": "/g=="}}],
         "failure": [{"get": {"key": "lock"}}, {"list": {"end": "m", "keys": true}}],
     });
-    let taken = txn(&node, &take).json();
+    let taken = txn(&node, &take_lock).json();
     assert_eq!(taken["results"][1], json!({"put": {"created": true, "version": 1}}));
     assert_eq!(node.get("/kv/%ff").body, b"\xfe");
-    let refused = txn(&node, &take);
+    let refused = txn(&node, &take_lock);
     let item = json!({"revision": 2, "create_revision": 2, "version": 1});
     let (mut got, mut listed) = (item.clone(), item);
     got["value"] = json!("me");
@@ -64,13 +64,13 @@ fn a_condition_decides_which_operations_are_executed() {
 fn invalid_transactions_are_refused_with_a_reason() {
     let node = OneNode::start("--max-value-size 1KiB");
     let put = |key: &str, value: &str| json!({"put": {"key": key, "value": value}});
-    let nested =
+    let too_deeply_nested =
         (0..9).fold(put("a", "1"), |inner, _| json!({"transaction": {"success": [inner]}}));
     let rows = [
         ("nonsense".to_owned(), 400, "expected ident at line 1"),
         (json!({"succes": []}).to_string(), 400, "unknown field `succes`"),
         (json!({"success": [put("a", "1"), put("a", "2")]}).to_string(), 400, "at most once"),
-        (json!({"success": [nested]}).to_string(), 400, "more than 8 levels"),
+        (json!({"success": [too_deeply_nested]}).to_string(), 400, "more than 8 levels"),
         (json!({"success": [put("a", &"v".repeat(1025))]}).to_string(), 413, "1KiB"),
     ];
     for (body, status, why) in rows {

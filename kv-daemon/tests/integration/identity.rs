@@ -21,7 +21,7 @@ fn start_single(sandbox: &Sandbox, name: &str) -> Daemon {
     daemon
 }
 
-/// Checks that the node exits with this code and that its log contains all these parts.
+/// Checks that the node exits with this code and that its log contains each text in `parts`.
 fn assert_refuses(setup: &Setup, code: i32, parts: &[&str]) {
     let (exit, daemon) = setup.run();
     let log = daemon.stderr();
@@ -63,7 +63,7 @@ fn pitfall_32_what_was_acknowledged_survives_a_kill() {
 /// A node started with a different port or name gets a new, empty directory, which looks like lost
 /// data. So the node logs the flags that would serve the neighboring data directories.
 #[test]
-fn a_new_node_names_the_flags_that_serve_the_data_beside_its_own() {
+fn a_new_node_logs_the_flags_that_select_neighboring_data_directories() {
     let sandbox = Sandbox::new();
     fs::create_dir(sandbox.path("data")).expect("a folder");
     // Starts a node with these flags only, so that its directory is `data/ID`.
@@ -86,7 +86,8 @@ fn a_new_node_names_the_flags_that_serve_the_data_beside_its_own() {
     new.terminate();
     assert_eq!(start("old", &["--id", "old"]).read("/kv/color").as_deref(), Some(&b"blue"[..]));
 
-    // With another --data-dir, the name alone is not enough.
+    // With another --data-dir, `--id` alone would not find the data, so the hint has `--data-dir`
+    // too.
     let dir = sandbox.path("data/third").display().to_string();
     let third = start("third", &["--data-dir", &dir]);
     let old = sandbox.path("data/old");
@@ -151,7 +152,7 @@ fn a_snapshot_of_another_node_is_refused() {
 }
 
 #[test]
-fn a_port_in_use_is_reported_with_its_user_and_the_flag() {
+fn a_port_in_use_is_reported_with_the_node_that_holds_it_and_the_flag() {
     let sandbox = Sandbox::new();
     let first = start_single(&sandbox, "node1");
     let second = Setup::new(sandbox.root(), "node2", first.setup().port);
@@ -190,7 +191,7 @@ fn a_directory_of_a_later_version_is_refused_and_not_changed() {
 fn peers_of_another_cluster_are_reported_and_change_nothing() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
-    let ours = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
+    let old_cluster_id = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
     cluster.stop_all();
     let old = cluster.sandbox.path("old");
     fs::create_dir(&old).expect("a folder");
@@ -200,8 +201,11 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     }
     cluster.start_all();
     cluster.wait_leader();
-    let theirs = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
-    assert_ne!(ours, theirs, "nodes with empty directories must form a new cluster");
+    let new_cluster_id = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
+    assert_ne!(
+        old_cluster_id, new_cluster_id,
+        "nodes with empty directories must form a new cluster"
+    );
     cluster.put(0, "/kv/color", b"red");
 
     // Start the first node of the old cluster together with two nodes of the new one.
@@ -211,9 +215,9 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     let before = cluster.health(leader).expect("the node runs");
     cluster.start_node(0);
     cluster.daemon(0).wait_alive();
-    let names_both = |text: &str| text.contains(&ours) && text.contains(&theirs);
+    let names_both = |text: &str| text.contains(&old_cluster_id) && text.contains(&new_cluster_id);
     let health = cluster.wait_health(0, "names both clusters", |health| names_both(&health.status));
-    assert_eq!((health.http, health.cluster.as_ref()), (503, Some(&ours)));
+    assert_eq!((health.http, health.cluster.as_ref()), (503, Some(&old_cluster_id)));
     wait_until("the log names both clusters", || names_both(&cluster.daemon(0).stderr()));
 
     let refused = cluster.call(0, &Request::put("/kv/color?timeout=1s", b"green"));

@@ -22,8 +22,8 @@ const CLIENTS: usize = 8;
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 
 #[test]
-fn two_nodes_join_one_with_data() {
-    let mut cluster = Cluster::start_one_of(3);
+fn two_nodes_join_a_single_node_that_has_data() {
+    let mut cluster = Cluster::start_only_first(3);
     let keys = number_from_env("JOIN_KEYS", 2000);
     fill(cluster.ports()[0], keys);
 
@@ -34,22 +34,22 @@ fn two_nodes_join_one_with_data() {
     });
 
     let port = cluster.ports()[0];
-    let baseline = Duration::from_secs(if keys < 100_000 { 1 } else { 5 });
-    let before = latencies_during(port, || thread::sleep(baseline));
-    let mut took = Duration::ZERO;
+    let baseline_duration = Duration::from_secs(if keys < 100_000 { 1 } else { 5 });
+    let before = latencies_during(port, || thread::sleep(baseline_duration));
+    let mut join_duration = Duration::ZERO;
     let during = latencies_during(port, || {
         cluster.start_node(1);
         let begin = Instant::now();
         cluster.start_node(2);
         cluster.wait_voters(&[0, 1, 2]);
-        took = begin.elapsed();
+        join_duration = begin.elapsed();
     });
-    let after = latencies_during(port, || thread::sleep(baseline));
+    let after = latencies_during(port, || thread::sleep(baseline_duration));
 
     let megabytes = (keys * (KEY_BYTES + VALUE_BYTES)) as f64 / 1e6;
-    let rate = megabytes / took.as_secs_f64();
+    let rate = megabytes / join_duration.as_secs_f64();
     println!(
-        "{keys} keys, {megabytes:.1} MB: three voters {took:.1?} after the third start, {rate:.0} MB/s \
+        "{keys} keys, {megabytes:.1} MB: three voters {join_duration:.1?} after the third start, {rate:.0} MB/s \
          to each new node"
     );
     println!("writes before: {}", describe(before));
@@ -58,11 +58,11 @@ fn two_nodes_join_one_with_data() {
     for i in [1, 2] {
         let count = cluster.get(i, "/kv?prefix=bench/&count");
         let count: serde_json::Value = serde_json::from_slice(&count).expect("JSON");
-        assert_eq!(count["count"], keys, "node{} has all keys", i + 1);
+        assert_eq!(count["count"], keys, "node{} must have all keys", i + 1);
     }
 }
 
-/// Writes every key once. `kv bench` does this before it measures reads.
+/// Writes every key once. This runs a short `kv bench` of reads, which first writes all keys.
 fn fill(port: u16, keys: usize) {
     let (port, keys, size) = (port.to_string(), keys.to_string(), VALUE_BYTES.to_string());
     let size_args = ["--keys", &keys, "--size", &size];
@@ -82,7 +82,7 @@ fn latencies_during(port: u16, work: impl FnOnce()) -> Vec<Duration> {
         while !done.load(Ordering::SeqCst) {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             let answer = connection.call(&Request::put(&format!("/kv/client/{client}"), b"x"));
-            assert!(answer.expect("a response").status < 300, "the node serves all the time");
+            assert!(answer.expect("a response").status < 300, "a write has failed");
             latencies.push(due.elapsed());
             due += WRITE_INTERVAL;
         }

@@ -26,8 +26,8 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize) {
 }
 
 /// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, even without a sync.
-/// So this test detects an entry that was acknowledged but never written, and not one that was
-/// never synced. Syncing is tested in `raft-core/tests/integration/node_single.rs`. For a long run:
+/// So this test detects an acknowledged entry that was never written, but cannot detect a missing
+/// sync. Syncing is tested in `raft-core/tests/integration/node_single.rs`. For a long run:
 /// `ROUNDS=50 cargo test --release -p kv-daemon --test integration kill_all -- --nocapture`.
 #[test]
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {

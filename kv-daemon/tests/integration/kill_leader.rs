@@ -1,5 +1,5 @@
 //! Leaders are killed with `kill -9` under load. No acknowledged write is lost, and writes continue
-//! after a short gap.
+//! after a short gap (a time without acknowledged writes).
 //!
 //! `KILLS=100 cargo test --release -p kv-daemon --test integration kill_leader -- --nocapture`
 //! prints each gap, the median and the longest.

@@ -1,5 +1,5 @@
 //! `load::check` verifies the recorded requests and answers at the end of a load test. These tests
-//! check that it finds every kind of wrong answer. The checkers themselves are tested in
+//! check that this function finds every kind of wrong answer. The checkers themselves are tested in
 //! `sim-tests/tests/kv_checkers.rs`.
 
 use crate::support::load::check;
@@ -38,11 +38,11 @@ fn record(value: &str, revision: u64, version: u64) -> Option<Record> {
     Some(Record { value, create_revision: 1, mod_revision: revision, version, lease: 0 })
 }
 
-/// A history in which each request begins after the answer to the previous one. With `concurrent`,
-/// all of them begin before the first answer.
-fn history(steps: Vec<Step>, concurrent: bool) -> History {
+/// A history in which each request begins after the answer to the previous one. With
+/// `is_concurrent`, all of them begin before the first answer.
+fn history(steps: Vec<Step>, is_concurrent: bool) -> History {
     let mut history = History::default();
-    let mut open = Vec::new();
+    let mut unanswered = Vec::new();
     for (n, (request, answer)) in steps.into_iter().enumerate() {
         let now = Time(n as u64 + 1);
         let ending = match answer {
@@ -50,9 +50,13 @@ fn history(steps: Vec<Step>, concurrent: bool) -> History {
             Err(outcome) => Ending::Failed { outcome: Some(outcome) },
         };
         let id = history.begin(now, 0, request);
-        if concurrent { open.push((now, id, ending)) } else { history.end(now, id, ending) }
+        if is_concurrent {
+            unanswered.push((now, id, ending))
+        } else {
+            history.end(now, id, ending)
+        }
     }
-    open.into_iter().for_each(|(now, id, ending)| history.end(now, id, ending));
+    unanswered.into_iter().for_each(|(now, id, ending)| history.end(now, id, ending));
     history
 }
 
@@ -67,7 +71,7 @@ fn correct_answers_pass() {
 fn wrong_answers_are_found() {
     let if_absent =
         || Condition { if_none_match: Some(RevisionMatch::Any), ..Condition::default() };
-    let if_first =
+    let if_revision_1 =
         || Condition { if_match: Some(RevisionMatch::Revisions(vec![1])), ..Condition::default() };
     let failed = Ok(Answer::ConditionFailed { current: None, revision: 0 });
     let second = |revision| Ok(Answer::Put { revision, created: false, version: 2 });
@@ -94,15 +98,19 @@ fn wrong_answers_are_found() {
                 get("a", record("1", 1, 1), 2),
             ],
         ),
-        (BLACK_BOX, "a write that counts twice", vec![first(), put("a", "2", 3, 3)]),
-        (BLACK_BOX, "a condition that held", vec![put_if("a", "1", if_absent(), failed)]),
+        (BLACK_BOX, "a write that is applied twice", vec![first(), put("a", "2", 3, 3)]),
+        (
+            BLACK_BOX,
+            "a true condition that is reported as failed",
+            vec![put_if("a", "1", if_absent(), failed)],
+        ),
         (
             BLACK_BOX,
             "a lost update",
             vec![
                 first(),
-                put_if("a", "2", if_first(), second(2)),
-                put_if("a", "3", if_first(), second(3)),
+                put_if("a", "2", if_revision_1(), second(2)),
+                put_if("a", "3", if_revision_1(), second(3)),
             ],
         ),
         (

@@ -14,9 +14,10 @@ use crate::support::cluster::Cluster;
 use crate::support::kv::{command, kv};
 use crate::support::{number_from_env, wait_until};
 
-/// The script that each lock holder runs: it appends its fencing token (`KV_FENCE`) to a file when
-/// it begins and when it ends.
-const HOLDER: &str = r#"echo "$KV_FENCE begin" >> "$1"; sleep 0.05; echo "$KV_FENCE end" >> "$1""#;
+/// The script that each lock holder runs: it appends its fencing token (`KV_FENCE`, a number that
+/// grows with each holder) to a file at its start and at its end.
+const HOLDER_SCRIPT: &str =
+    r#"echo "$KV_FENCE begin" >> "$1"; sleep 0.05; echo "$KV_FENCE end" >> "$1""#;
 
 #[test]
 fn one_holder_at_a_time_while_leaders_are_killed() {
@@ -30,7 +31,7 @@ fn one_holder_at_a_time_while_leaders_are_killed() {
     let start = |number: usize| {
         let name = file.display().to_string();
         let script = format!(
-            "for i in $(seq {rounds}); do \"$KV\" --timeout 60s -s {servers} lock --ttl 60s jobs -- sh -c '{HOLDER}' - {name} || exit 1; done"
+            "for i in $(seq {rounds}); do \"$KV\" --timeout 60s -s {servers} lock --ttl 60s jobs -- sh -c '{HOLDER_SCRIPT}' - {name} || exit 1; done"
         );
         let mut shell = std::process::Command::new("sh");
         let kv = command(&[]).get_program().to_owned();
@@ -57,17 +58,17 @@ fn one_holder_at_a_time_while_leaders_are_killed() {
         .collect::<Option<_>>()
         .unwrap();
     assert_eq!(lines.len(), 2 * shells * rounds);
-    let mut last = 0;
+    let mut last_fence = 0;
     for pair in lines.chunks(2) {
         let [(begun, "begin"), (ended, "end")] = pair else { panic!("two holders: {pair:?}") };
-        assert!(begun == ended && last < *begun, "{last}, then {pair:?}");
-        last = *begun;
+        assert!(begun == ended && last_fence < *begun, "{last_fence}, then {pair:?}");
+        last_fence = *begun;
     }
     println!("{} holders, one after the other, while {kills} leaders were killed", lines.len() / 2);
 }
 
 #[test]
-fn the_next_one_gets_the_lock_after_the_holder_was_killed() {
+fn another_process_gets_the_lock_after_the_holder_was_killed() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.wait_leader();
     let port = cluster.ports()[0].to_string();
@@ -77,7 +78,7 @@ fn the_next_one_gets_the_lock_after_the_holder_was_killed() {
         ])
     };
     let free = lock("2s", "0s", "true").output().unwrap();
-    assert!(free.status.success(), "the lock is free: {free:?}");
+    assert!(free.status.success(), "a free lock was not acquired: {free:?}");
     let mut holder = lock("2s", "60s", "exec sleep 30")
         .stdout(Stdio::null())
         .stderr(Stdio::null())

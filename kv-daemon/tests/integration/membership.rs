@@ -18,22 +18,22 @@ use raft_core::storage::meta::DataDir;
 use raft_core::types::ClusterId;
 use serde_json::Value;
 
-fn put_all(cluster: &Cluster, at: usize, count: usize) {
+fn put_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
     for n in 0..count {
-        cluster.put(at, &format!("/kv/{n}"), n.to_string().as_bytes());
+        cluster.put(node, &format!("/kv/{n}"), n.to_string().as_bytes());
     }
 }
 
-fn check_all(cluster: &Cluster, at: usize, count: usize) {
+fn check_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
     for n in 0..count {
-        assert_eq!(cluster.get(at, &format!("/kv/{n}")), n.to_string().as_bytes(), "key {n}");
+        assert_eq!(cluster.get(node, &format!("/kv/{n}")), n.to_string().as_bytes(), "key {n}");
     }
 }
 
 #[test]
 fn a_cluster_of_one_grows_to_three() {
-    let mut cluster = Cluster::start_one_of(3);
-    put_all(&cluster, 0, 50);
+    let mut cluster = Cluster::start_only_first(3);
+    put_numbered_keys(&cluster, 0, 50);
     cluster.start_node(1);
     // Regression: the first new node used to look stuck, because nothing said that it was waiting
     // for a second new node.
@@ -60,20 +60,20 @@ fn a_cluster_of_one_grows_to_three() {
     cluster.wait_voters(&[0, 1, 2]);
     cluster.kill(0);
     cluster.wait_leader();
-    check_all(&cluster, 1, 50);
+    check_numbered_keys(&cluster, 1, 50);
     // The original node restarts as one of three members, not as a cluster of one.
     cluster.start_node(0);
     cluster.wait_voters(&[0, 1, 2]);
-    check_all(&cluster, 0, 50);
+    check_numbered_keys(&cluster, 0, 50);
 }
 
 #[test]
-fn a_node_that_has_lost_its_disk_takes_its_place_again() {
-    let mut cluster = Cluster::start_one_of(3);
+fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
+    let mut cluster = Cluster::start_only_first(3);
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
-    put_all(&cluster, 0, 50);
+    put_numbered_keys(&cluster, 0, 50);
     // Node 0 is a special case worth testing: its command line names no other node.
     for lost in [1, 0] {
         cluster.kill(lost);
@@ -85,33 +85,34 @@ fn a_node_that_has_lost_its_disk_takes_its_place_again() {
         let other = 2;
         cluster.kill(other);
         cluster.wait_leader();
-        check_all(&cluster, lost, 50);
+        check_numbered_keys(&cluster, lost, 50);
         cluster.start_node(other);
         cluster.wait_voters(&[0, 1, 2]);
     }
 }
 
-/// A node that replaces a lost disk is ready only when it is a voter. So it is safe to replace all
-/// disks, one after the other, and to wait only for `/readyz`.
+/// A node that rejoins after losing its disk is ready only when it is a voter. So it is safe to
+/// replace all disks, one after the other, and to wait only for `/readyz`.
 #[test]
 fn all_disks_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.wait_leader();
-    put_all(&cluster, 0, 50);
+    put_numbered_keys(&cluster, 0, 50);
     for lost in 0..3 {
         cluster.kill(lost);
         fs::remove_dir_all(cluster.setup(lost).data.clone()).expect("the data of a stopped node");
         cluster.start_node(lost);
         cluster.daemon(lost).wait_ready();
     }
-    check_all(&cluster, 0, 50);
+    check_numbered_keys(&cluster, 0, 50);
 }
 
-/// The first node has lost its disk, and starts before the others. It cannot know that it had a
-/// cluster, but reports the mistake as soon as the other members contact it.
+/// The first node has lost its disk, and starts before the others. The node cannot know that it had
+/// a cluster, so it forms a new one. It reports this mistake as soon as the other members contact
+/// it.
 #[test]
 fn a_node_that_started_alone_by_mistake_is_not_ready() {
-    let mut cluster = Cluster::start_one_of(3);
+    let mut cluster = Cluster::start_only_first(3);
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
@@ -133,7 +134,7 @@ fn a_node_that_started_alone_by_mistake_is_not_ready() {
 fn two_lost_disks_do_not_make_a_second_cluster() {
     let mut cluster = Cluster::start(5, &[]);
     cluster.wait_leader();
-    put_all(&cluster, 0, 10);
+    put_numbered_keys(&cluster, 0, 10);
     let address = |cluster: &mut Cluster, i: usize| cluster.setup(i).address();
     let (first, second) = (address(&mut cluster, 0), address(&mut cluster, 1));
     for (lost, other) in [(0, second), (1, first)] {
@@ -146,7 +147,7 @@ fn two_lost_disks_do_not_make_a_second_cluster() {
     cluster.start_node(0);
     cluster.start_node(1);
     cluster.wait_voters(&[0, 1, 2, 3, 4]);
-    check_all(&cluster, 0, 10);
+    check_numbered_keys(&cluster, 0, 10);
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn a_member_is_removed_and_disturbs_nobody() {
         };
         others[1..].iter().any(|i| cluster.members(*i).iter().any(is_down))
     });
-    let refused = wait_for("a refusal with the numbers", || {
+    let refused = wait_for("the removal is refused for lack of a quorum", || {
         let path = format!("/cluster/nodes/{}", cluster.name(others[1]));
         let answer = cluster.call(others[2], &Request::new("DELETE", &path));
         (answer.json()["type"] == "urn:kv:no-quorum").then_some(answer)
@@ -203,7 +204,7 @@ fn a_removed_node_is_added_again_with_its_data() {
     let at_other = |args: &[&str]| kv(&[&["-p", &port], args].concat());
     for is_restarted in [false, true] {
         assert_eq!(at_other(&["member", "remove", &name]).code, Some(0));
-        put_all(&cluster, other, 20);
+        put_numbered_keys(&cluster, other, 20);
         if is_restarted {
             cluster.kill(removed);
             cluster.start_node(removed);
@@ -218,7 +219,7 @@ fn a_removed_node_is_added_again_with_its_data() {
     // With the leader down, the cluster depends on the vote and the data of the re-added node.
     cluster.kill(leader);
     cluster.wait_leader();
-    check_all(&cluster, removed, 20);
+    check_numbered_keys(&cluster, removed, 20);
 }
 
 #[test]
@@ -231,22 +232,22 @@ fn the_command_line_changes_the_members() {
     }
     cluster.wait_leader();
     let (port, address) = (ports[0].to_string(), format!("127.0.0.1:{}", ports[3]));
-    let at = |args: &[&str]| kv(&[&["-p", &port, "--timeout", "60s"], args].concat());
-    let missing = at(&["member", "add", "node4", &address]);
+    let run_kv = |args: &[&str]| kv(&[&["-p", &port, "--timeout", "60s"], args].concat());
+    let missing = run_kv(&["member", "add", "node4", &address]);
     assert!(missing.code == Some(1) && missing.err.contains("Start it first"), "{missing:?}");
 
     // The fourth node lists the members in `--peers`, but the members do not know that node yet.
     cluster.start_node(3);
     cluster.wait_health(3, "says how to add it", |it| it.status.contains("kv member add node4"));
-    let added = at(&["member", "add", "node4", &address, "--learner"]);
+    let added = run_kv(&["member", "add", "node4", &address, "--learner"]);
     assert!(added.code == Some(0) && added.err.contains("read replica"), "{added:?}");
-    let promoted = at(&["member", "promote", "node4"]);
+    let promoted = run_kv(&["member", "promote", "node4"]);
     assert!(promoted.code == Some(0) && promoted.err.contains("a voter"), "{promoted:?}");
     cluster.wait_voters(&[0, 1, 2, 3]);
-    assert_eq!(at(&["leader", "transfer", "node4"]).code, Some(0));
-    let list = at(&["member", "list"]);
+    assert_eq!(run_kv(&["leader", "transfer", "node4"]).code, Some(0));
+    let list = run_kv(&["member", "list"]);
     assert!(list.text().contains("node4\tleader"), "{list:?}");
-    assert_eq!(at(&["member", "remove", "node4"]).code, Some(0));
+    assert_eq!(run_kv(&["member", "remove", "node4"]).code, Some(0));
     cluster.wait_voters(&[0, 1, 2]);
 }
 
@@ -301,9 +302,9 @@ fn prepare_new_member(cluster: &mut Cluster, i: usize) -> Identity {
 }
 
 #[test]
-fn a_member_that_was_removed_before_it_had_data_says_so() {
-    let mut cluster = Cluster::start_one_of(2);
-    put_all(&cluster, 0, 20);
+fn a_member_that_was_removed_before_it_had_data_reports_its_removal() {
+    let mut cluster = Cluster::start_only_first(2);
+    put_numbered_keys(&cluster, 0, 20);
     let Identity { name, address, .. } = prepare_new_member(&mut cluster, 1);
     cluster.start_node(1);
     cluster.wait_health(1, "says how to add it again", |health| {
@@ -312,13 +313,13 @@ fn a_member_that_was_removed_before_it_had_data_says_so() {
     let added = cluster.kv_member(0, &["add", &name, &address, "--learner"]);
     assert_eq!(added.code, Some(0), "{}", added.err);
     cluster.wait_caught_up(1);
-    check_all(&cluster, 1, 20);
+    check_numbered_keys(&cluster, 1, 20);
 }
 
 #[test]
 fn a_member_that_moves_before_it_had_data_is_found() {
-    let mut cluster = Cluster::start_one_of(2);
-    put_all(&cluster, 0, 20);
+    let mut cluster = Cluster::start_only_first(2);
+    put_numbered_keys(&cluster, 0, 20);
     // Add the member at the address of a fake server. The real node later runs at another address.
     let mut me = prepare_new_member(&mut cluster, 1);
     let address = std::mem::replace(&mut me.address, closed_port().to_string());
@@ -339,14 +340,14 @@ fn a_member_that_moves_before_it_had_data_is_found() {
     assert!(cluster.members(0).iter().all(|member| member["address"] != address.as_str()));
     cluster.start_node(1);
     cluster.wait_caught_up(1);
-    check_all(&cluster, 1, 20);
+    check_numbered_keys(&cluster, 1, 20);
     assert!(cluster.members(0).iter().any(|member| member["address"] == address.as_str()));
 }
 
 #[test]
 fn a_cluster_of_one_moves_to_another_machine() {
-    let mut cluster = Cluster::start_one_of(2);
-    put_all(&cluster, 0, 20);
+    let mut cluster = Cluster::start_only_first(2);
+    put_numbered_keys(&cluster, 0, 20);
     cluster.start_node(1);
     cluster.wait_caught_up(1);
     let name = cluster.name(0).to_owned();
@@ -355,15 +356,15 @@ fn a_cluster_of_one_moves_to_another_machine() {
     });
     cluster.wait_voters(&[1]);
     cluster.stop(0);
-    check_all(&cluster, 1, 20);
+    check_numbered_keys(&cluster, 1, 20);
     cluster.put(1, "/kv/color", b"blue");
 }
 
 /// The seed (the node that the others joined) was started without `--peers`, and starts alone again
 /// after its disk was lost.
 #[test]
-fn a_seed_without_its_disk_serves_no_other_data() {
-    let mut cluster = Cluster::start_one_of(3);
+fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
+    let mut cluster = Cluster::start_only_first(3);
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
@@ -406,7 +407,7 @@ fn a_deleted_data_directory_is_noticed_and_healed() {
 /// restore the data.
 #[test]
 fn the_only_voter_goes_on_without_its_data_directory() {
-    let mut cluster = Cluster::start_one_of(1);
+    let mut cluster = Cluster::start_only_first(1);
     cluster.put(0, "/kv/color", b"blue");
     fs::remove_dir_all(&cluster.setup(0).data).expect("a directory in use can be deleted");
     cluster.daemon(0).wait_log("Do not stop it");
@@ -416,7 +417,7 @@ fn the_only_voter_goes_on_without_its_data_directory() {
 /// A node that joins with another member's address in `--advertise` does not affect that member.
 #[test]
 fn a_wrong_address_changes_no_other_member() {
-    let mut cluster = Cluster::start_one_of(5);
+    let mut cluster = Cluster::start_only_first(5);
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
@@ -426,14 +427,14 @@ fn a_wrong_address_changes_no_other_member() {
     let advertised = cluster.setup(3).address();
     cluster.setup(4).flags.extend(["--advertise".to_owned(), advertised]);
     cluster.start_node(4);
-    cluster.wait_health(4, "says who is there", |it| it.status.contains("is node4"));
+    cluster.wait_health(4, "names the member at that address", |it| it.status.contains("is node4"));
     let voters = cluster.members(0).iter().filter(|member| member["voter"] == true).count();
     assert_eq!(voters, 3);
 }
 
 #[test]
 fn a_read_replica_is_promoted_by_a_post_to_any_member() {
-    let mut cluster = Cluster::start_one_of(3);
+    let mut cluster = Cluster::start_only_first(3);
     cluster.setup(2).flags.push("--learner".to_owned());
     for i in [1, 2] {
         cluster.start_node(i);

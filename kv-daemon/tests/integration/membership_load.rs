@@ -16,7 +16,7 @@ use crate::support::random::Random;
 /// Three of four nodes are members. Each round adds the fourth node and removes one of the three.
 #[test]
 fn members_are_replaced_under_load() {
-    let mut cluster = Cluster::start_one_of(4);
+    let mut cluster = Cluster::start_only_first(4);
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.wait_voters(&[0, 1, 2]);
@@ -25,9 +25,9 @@ fn members_are_replaced_under_load() {
     let mut non_member = 3;
     let mut gaps = Vec::new();
     for round in 1..=number_from_env("MEMBERSHIP_ROUNDS", 3) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let members = cluster.others(non_member);
-        let how = match cluster.setup(non_member).data.exists() {
+        let how_added = match cluster.setup(non_member).data.exists() {
             true if random.below(2) == 0 => {
                 add_again_with_its_data(&mut cluster, non_member, members[0]);
                 "with its data"
@@ -49,13 +49,13 @@ fn members_are_replaced_under_load() {
         remove_through(&mut cluster, removed, other);
         load.wait_acknowledged();
 
-        let gap = load.longest_gap_since(began);
+        let gap = load.longest_gap_since(started_at);
         let name = |i: usize| cluster.name(i);
         let role = if removed == leader { ", the leader" } else { "" };
         let killed = killed.map(|i| format!(", {} killed", name(i))).unwrap_or_default();
         let (added, removed_name) = (name(non_member), name(removed));
         println!(
-            "round {round}: {added} added {how}{killed}, {removed_name} removed{role}; longest gap {gap:.0?}"
+            "round {round}: {added} added {how_added}{killed}, {removed_name} removed{role}; longest gap {gap:.0?}"
         );
         gaps.push(gap);
         non_member = removed;
@@ -70,15 +70,15 @@ fn members_are_replaced_under_load() {
     load.check();
 }
 
-/// Nodes are added with `--join` and removed with `kv member remove`. Each removal takes out the
-/// current leader.
+/// Nodes are added with `--join` and removed with `kv member remove`. The removed node is always
+/// the current leader.
 #[test]
-fn one_grows_to_seven_and_shrinks_to_one() {
-    let mut cluster = Cluster::start_one_of(7);
+fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
+    let mut cluster = Cluster::start_only_first(7);
     let load = Load::start(&cluster.ports());
     let mut members = vec![0];
     for size in [3, 5, 7, 3, 1] {
-        let began = Instant::now();
+        let started_at = Instant::now();
         for i in members.len()..size {
             cluster.start_node(i);
             members.push(i);
@@ -91,7 +91,7 @@ fn one_grows_to_seven_and_shrinks_to_one() {
         }
         cluster.wait_voters(&members);
         load.wait_acknowledged();
-        let (took, gap) = (began.elapsed(), load.longest_gap_since(began));
+        let (took, gap) = (started_at.elapsed(), load.longest_gap_since(started_at));
         println!("{size} voters after {took:.1?}; longest gap {gap:.0?}");
     }
     load.check_at(&[cluster.ports()[members[0]]]);

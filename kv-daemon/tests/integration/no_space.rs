@@ -21,7 +21,7 @@ fn can_mount() -> bool {
     quiet.status().is_ok_and(|status| status.success())
 }
 
-/// Starts a node whose data directory is a file system of `megabytes`.
+/// Starts a node whose data directory is a file system with a size of `megabytes` MiB.
 fn start_on_small_disk(setup: &Setup, megabytes: u32) -> Daemon {
     fs::create_dir_all(&setup.data).expect("a folder");
     let script = format!("mount -t tmpfs -o size={megabytes}m none \"$0\" && exec \"$@\"");
@@ -61,11 +61,15 @@ fn a_full_disk_refuses_writes_and_serves_reads_until_there_is_room() {
         (response.status == 507).then_some(response)
     });
     assert_eq!(refused.json()["outcome"], "not_applied", "{}", refused.text());
-    let acknowledged = daemon.get("/kv/fill").expect("the node responds");
-    assert_eq!(acknowledged.status, 200, "reads must still work: {}", acknowledged.text());
+    let read = daemon.get("/kv/fill").expect("the node responds");
+    assert_eq!(read.status, 200, "reads must still work: {}", read.text());
     assert_eq!(daemon.get("/kv/color").expect("the node responds").text(), "blue");
-    assert_eq!(put("color", b"red").status, 507, "small writes are refused too");
-    assert_eq!(daemon.get("/livez").expect("a response").status, 200, "the process is healthy");
+    assert_eq!(put("color", b"red").status, 507, "small writes must be refused too");
+    assert_eq!(
+        daemon.get("/livez").expect("a response").status,
+        200,
+        "`/livez` must still succeed"
+    );
 
     fs::remove_file(&filler).expect("the file can be removed");
     wait_for("writes resume", || (put("color", b"green").status == 200).then_some(()));

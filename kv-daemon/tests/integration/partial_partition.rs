@@ -1,6 +1,6 @@
 //! Some pairs of nodes cannot reach each other, but one node reaches all. The cluster serves again
 //! after a few election timeouts. The scenarios are from the OmniPaxos paper (EuroSys 2023). In
-//! them, some Raft implementations make no progress until the partition ends.
+//! these scenarios, some Raft implementations make no progress until the partition ends.
 //!
 //! `PARTITION_ROUNDS=20 cargo test -p kv-daemon --test integration partial_partition -- --nocapture
 //! --test-threads=1` prints how long the recovery takes.
@@ -19,8 +19,9 @@ fn quorum_loss() {
     measure("quorum loss", 5, |leader, others| {
         let hub = others[0];
         let spokes: Vec<usize> = others[1..].iter().copied().chain([leader]).collect();
-        let cut = |(i, a): (usize, &usize)| spokes[i + 1..].iter().map(|b| (*a, *b)).collect();
-        (hub, spokes.iter().enumerate().flat_map::<Vec<_>, _>(cut).collect())
+        let links_from =
+            |(i, a): (usize, &usize)| spokes[i + 1..].iter().map(|b| (*a, *b)).collect();
+        (hub, spokes.iter().enumerate().flat_map::<Vec<_>, _>(links_from).collect())
     });
 }
 
@@ -43,7 +44,7 @@ fn measure(
         Ok(cluster) => cluster,
         Err(why) => return println!("{why}"),
     };
-    let writes = |i: usize| {
+    let can_write = |i: usize| {
         let answer = cluster.ask(i, &Request::put("/kv/color?timeout=200ms", b"blue"));
         answer.is_some_and(|answer| answer.status < 300)
     };
@@ -51,17 +52,18 @@ fn measure(
     for _ in 0..number_from_env("PARTITION_ROUNDS", 1) {
         let leader = cluster.wait_leader();
         let (hub, links) = plan(leader, &cluster.others(leader));
-        wait_until("writes succeed", || writes(hub));
+        wait_until("writes succeed", || can_write(hub));
         links.iter().for_each(|(a, b)| cluster.hosts.cut_between(*a, *b));
-        let cut = Instant::now();
-        let (mut last, mut longest) = (cut, Duration::ZERO);
-        // Long enough to notice a leader that is replaced again and again.
-        while last < cut + ELECTION_TIMEOUT * 10 {
-            wait_until("writes succeed again", || writes(hub));
-            longest = longest.max(last.elapsed());
-            last = Instant::now();
+        let cut_at = Instant::now();
+        let (mut last_write_at, mut longest) = (cut_at, Duration::ZERO);
+        // Keep writing for ten election timeouts, which is long enough to notice a leader that is
+        // replaced again and again.
+        while last_write_at < cut_at + ELECTION_TIMEOUT * 10 {
+            wait_until("writes succeed again", || can_write(hub));
+            longest = longest.max(last_write_at.elapsed());
+            last_write_at = Instant::now();
         }
-        let serving = (0..nodes).filter(|i| writes(*i)).count();
+        let serving = (0..nodes).filter(|i| can_write(*i)).count();
         println!(
             "{name}: {longest:.1?} without a write, then {serving} of {nodes} nodes take writes"
         );

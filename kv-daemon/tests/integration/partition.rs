@@ -21,7 +21,7 @@ fn a_follower_that_was_disconnected_catches_up() {
     };
     let leader = cluster.wait_leader();
     let others = cluster.others(leader);
-    let (cut, other) = (others[0], others[1]);
+    let (disconnected, other) = (others[0], others[1]);
 
     let (written, done) = (AtomicU64::new(0), AtomicBool::new(false));
     // Writes the numbers 1, 2, 3 ..., and waits for each acknowledgement.
@@ -42,25 +42,27 @@ fn a_follower_that_was_disconnected_catches_up() {
             let read = cluster.ask(i, &Request::get("/kv/count?consistency=stale"))?;
             (read.status == 200).then(|| read.text().parse::<u64>().expect("a number"))
         };
-        wait_for("the follower has a first value", || value_at(cut));
-        cluster.hosts.cut(cut);
+        wait_for("the follower has a first value", || value_at(disconnected));
+        cluster.hosts.cut(disconnected);
         let seconds = number_from_env("CUT_SECONDS", 7);
         thread::sleep(Duration::from_secs(seconds as u64));
-        let before = written.load(Ordering::SeqCst);
-        let value = wait_for("the follower answers", || value_at(cut));
-        assert!(value < before, "writes still reach the follower");
-        cluster.hosts.heal(cut);
-        let healed = Instant::now();
+        let written_so_far = written.load(Ordering::SeqCst);
+        let value = wait_for("the follower answers", || value_at(disconnected));
+        assert!(value < written_so_far, "writes have reached the disconnected follower");
+        cluster.hosts.heal(disconnected);
+        let healed_at = Instant::now();
         wait_for("the follower has what it missed", || {
-            value_at(cut).filter(|value| before <= *value)
+            value_at(disconnected).filter(|value| written_so_far <= *value)
         });
         // For comparison: TCP's next retransmission would come 5 s after the end of a 7 s outage,
         // and 23 s after the end of a 28 s outage.
-        println!("cut off for {seconds} s, back after {:?}", healed.elapsed());
+        println!("cut off for {seconds} s, back after {:?}", healed_at.elapsed());
 
         // The follower is part of the majority again: writes succeed without the other follower.
         cluster.kill(other);
-        let before = written.load(Ordering::SeqCst);
-        wait_for("writes succeed", || (before + 2 <= written.load(Ordering::SeqCst)).then_some(()));
+        let written_so_far = written.load(Ordering::SeqCst);
+        wait_for("writes succeed", || {
+            (written_so_far + 2 <= written.load(Ordering::SeqCst)).then_some(())
+        });
     });
 }

@@ -1,5 +1,5 @@
-//! Processes that are paused (SIGSTOP) and continue later. A paused leader does not notice that it
-//! was replaced, and must not return old values.
+//! Processes that are paused (SIGSTOP) and continue later. A paused leader does not notice that
+//! another node has become the leader, and must not return old values.
 
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crate::support::http::{Connection, Request, Response};
 use crate::support::load::Load;
 use crate::support::wait_for;
 
-/// The request timeout of the clients. It is short, so that they soon switch away from a paused
-/// node.
+/// The request timeout of the clients. The timeout is short, so that the clients soon switch away
+/// from a paused node.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts eight reads of a key, each on its own connection.
@@ -24,29 +24,29 @@ fn start_reads(port: u16, key: &str) -> [JoinHandle<Response>; 8] {
 }
 
 /// Pitfall 56 in `docs/raft.md`: a leader receives reads while it is paused, and answers them when
-/// it continues. It must not answer from its old state.
+/// its process is resumed. The leader must not answer from its old state.
 #[test]
 fn pitfall_56_a_leader_that_was_frozen_serves_nothing_stale() {
     let mut cluster = Cluster::start(3, &[]);
     let load = Load::start_with(&cluster.ports(), SHORT_TIMEOUT);
     let mut values_read = 0;
     for round in 0..3 {
-        let frozen = cluster.wait_leader();
+        let old_leader = cluster.wait_leader();
         let key = format!("/kv/frozen/{round}");
-        let others = cluster.others(frozen);
-        cluster.put(frozen, &key, b"old");
-        cluster.pause(frozen);
+        let others = cluster.others(old_leader);
+        cluster.put(old_leader, &key, b"old");
+        cluster.pause(old_leader);
 
         // These reads are sent before the write, and wait in the sockets of the paused node.
-        let port = cluster.ports()[frozen];
+        let port = cluster.ports()[old_leader];
         let before_write = start_reads(port, &key);
         let next = cluster.wait_leader();
-        assert_ne!(next, frozen, "the others must elect another leader");
+        assert_ne!(next, old_leader, "the others must elect another leader");
         cluster.put(others[0], &key, b"new");
 
         // These reads are sent after the write was acknowledged, so they must return its value.
         let after_write = start_reads(port, &key);
-        cluster.resume(frozen);
+        cluster.resume(old_leader);
         for answer in after_write {
             let answer = answer.join().unwrap();
             if answer.status == 200 {
@@ -64,8 +64,8 @@ fn pitfall_56_a_leader_that_was_frozen_serves_nothing_stale() {
             assert!(matches!(answer.status, 200 | 503 | 504), "{answer:?}");
         }
         cluster.wait_leader();
-        cluster.wait_caught_up(frozen);
-        assert_eq!(cluster.get(frozen, &key), b"new");
+        cluster.wait_caught_up(old_leader);
+        assert_eq!(cluster.get(old_leader, &key), b"new");
     }
     assert!(0 < values_read, "no read was answered with a value, so nothing was checked");
     load.check();
@@ -96,7 +96,7 @@ fn a_paused_follower_causes_no_election_and_catches_up() {
 }
 
 /// With both followers paused, the leader has no majority. It must neither acknowledge a write that
-/// is only on its own disk, nor return a value that another leader may have replaced.
+/// is only on its own disk, nor return a value that another leader might have replaced.
 #[test]
 fn a_leader_without_a_majority_answers_no_reads_or_writes() {
     // The timeout is long, so that the leader does not step down during the requests.

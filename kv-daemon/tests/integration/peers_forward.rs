@@ -1,5 +1,6 @@
 //! Tests request forwarding between nodes: many requests can be in flight and be answered in any
-//! order, and an unanswered request is correctly reported as `NothingSent` or `Broken`.
+//! order, and an unanswered request is correctly reported as `NothingSent` (safe to send again) or
+//! `Broken` (it might have been received).
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -38,11 +39,11 @@ fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
         assert_eq!(revision_of(one.block_on(call).expect("no panic")), size as u64);
     }
     let calls = two.service.calls();
-    assert!(calls.iter().all(|(_, hops)| *hops == 1), "each request carries its hop count");
+    assert!(calls.iter().all(|(_, hops)| *hops == 1), "each request must carry its hop count");
 }
 
 #[test]
-fn nothing_was_sent_to_a_node_that_cannot_be_reached() {
+fn an_unreachable_node_is_reported_as_nothing_sent() {
     let (one, mut two) = pair();
     two.kill();
     for size in [10, 100_000] {
@@ -57,7 +58,7 @@ fn nothing_was_sent_to_a_node_that_cannot_be_reached() {
 }
 
 #[test]
-fn nothing_was_sent_to_a_node_that_refused_the_stream() {
+fn a_refused_stream_is_reported_as_nothing_sent() {
     let listeners: Vec<TcpListener> = crate::support::peers::listeners(2);
     let membership = membership_at(&listeners);
     let mut listeners = listeners.into_iter();
@@ -101,8 +102,8 @@ fn a_request_without_an_answer_in_time_is_reported_as_broken() {
     assert_eq!(one.block_on(first).expect("no panic"), Forwarded::Broken);
 }
 
-/// If the leader answers right at the deadline, the answer arrives slightly late. It must still be
-/// accepted.
+/// If the leader answers right at the deadline, the answer arrives slightly late. That answer must
+/// still be accepted.
 #[test]
 fn an_answer_after_the_deadline_is_still_used() {
     let (one, _two) = pair();
@@ -111,7 +112,7 @@ fn an_answer_after_the_deadline_is_still_used() {
     assert_eq!(revision_of(one.block_on(answer)), 10);
 }
 
-/// Forwarded requests need a `kv-from` header. An unknown sender is accepted, because it may be a
+/// Forwarded requests need a `kv-from` header. An unknown sender is accepted, because it might be a
 /// member that was added a moment ago.
 #[test]
 fn forwarded_requests_name_their_sender() {

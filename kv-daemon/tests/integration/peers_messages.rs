@@ -19,7 +19,7 @@ use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use raft_core::write::SnapshotMeta;
 
-fn last() -> LogPosition {
+fn last_position() -> LogPosition {
     LogPosition::new(Index(5), Term(2))
 }
 
@@ -31,11 +31,11 @@ fn block_on_mutex(mutex: &Mutex<()>) {
 #[test]
 fn each_request_on_the_control_stream_gets_its_answer() {
     let (one, two) = pair();
-    one.send(message(1, 2, 11, Body::PreVote { last: last() }));
-    one.send(message(1, 2, 12, Body::RequestVote { last: last(), transfer: false }));
+    one.send(message(1, 2, 11, Body::PreVote { last: last_position() }));
+    one.send(message(1, 2, 12, Body::RequestVote { last: last_position(), transfer: false }));
     one.send(message(1, 2, 13, Body::ReadIndex));
     one.send(message(1, 2, 14, heartbeat(9)));
-    one.send(message(1, 2, 15, Body::TimeoutNow { last: last() }));
+    one.send(message(1, 2, 15, Body::TimeoutNow { last: last_position() }));
     wait_until("all four answers have arrived", || one.core.ids(Body::is_reply).len() == 4);
     wait_until("the request without an answer has arrived too", || {
         two.core.ids(|_| true).len() == 5
@@ -71,7 +71,7 @@ fn appends_arrive_in_order_and_are_answered() {
 fn a_snapshot_is_sent_in_chunks() {
     let (one, two) = pair();
     let meta = SnapshotMeta {
-        position: last(),
+        position: last_position(),
         membership: one.core.membership(),
         body_bytes: 3 << 20,
         digest: 1,
@@ -79,12 +79,12 @@ fn a_snapshot_is_sent_in_chunks() {
     for chunk in 0..3u64 {
         let data = Bytes::from(vec![chunk as u8; 1 << 20]);
         let body = Body::InstallSnapshot { meta: meta.clone(), offset: chunk << 20, data };
-        // Like the core, send the next chunk after the answer to this one.
+        // Like the Raft core, send the next chunk after the answer to this one.
         one.send(message(1, 2, chunk + 1, body));
         wait_until("the chunk is answered", || one.core.ids(Body::is_reply).contains(&(chunk + 1)));
     }
     assert_eq!(two.core.ids(|_| true), [1, 2, 3]);
-    let done = Body::SnapshotReply { position: last(), next_offset: None };
+    let done = Body::SnapshotReply { position: last_position(), next_offset: None };
     assert_eq!(one.core.bodies().last(), Some(&done));
 }
 
@@ -117,8 +117,8 @@ fn heartbeats_are_answered_while_a_large_append_is_blocked() {
     wait_until("the appends are answered", || one.core.ids(Body::is_reply).contains(&3));
 }
 
-/// One sync takes very long. The follower must still receive entries, or every linearizable read
-/// there would wait for its disk.
+/// One sync takes very long. The follower must still receive entries, or every linearizable read at
+/// the follower would wait for the disk.
 #[test]
 fn appends_are_received_during_a_slow_sync() {
     let (leader, follower) = pair();
@@ -143,8 +143,8 @@ fn appends_are_received_during_a_slow_sync() {
     assert_eq!(appends, [1, 2, 3, 4, 5, 6]);
 }
 
-/// When a leader is killed, its streams break at once, and its followers learn of it without a
-/// timeout.
+/// When a leader is killed, its streams break at once, and its followers notice the failure without
+/// waiting for a timeout.
 #[test]
 fn a_killed_leader_is_reported_to_the_core_of_its_follower() {
     let (mut leader, follower) = pair();
@@ -195,8 +195,9 @@ fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
     wait_until("the follower counts as up", || leader.peers.stats()[0].up == Some(true));
 }
 
-/// Pitfall 15 in `docs/raft.md`: a node of another cluster runs at the address of a member. Its
-/// messages are refused with an explanation, and change nothing on either side.
+/// Pitfall 15 in `docs/raft.md`: a node of another cluster runs at the address of a member.
+/// Messages between that node and a member are refused with an explanation, and change nothing on
+/// either side.
 #[test]
 fn pitfall_15_a_node_of_another_cluster_is_refused_and_both_are_named() {
     let mut listeners = listeners(2);
@@ -210,8 +211,10 @@ fn pitfall_15_a_node_of_another_cluster_is_refused_and_both_are_named() {
     one.send(message(1, 2, 2, heartbeat(1)));
     wait_until("the refusal has arrived", || one.peers.stats()[0].problem.is_some());
     let problem = one.peers.stats()[0].problem.clone().expect("a refusal");
-    for named in [CLUSTER.to_string(), foreign.to_string(), "n1".to_owned(), "n2".to_owned()] {
-        assert!(problem.contains(&named), "{named} is not named in {problem:?}");
+    for expected_text in
+        [CLUSTER.to_string(), foreign.to_string(), "n1".to_owned(), "n2".to_owned()]
+    {
+        assert!(problem.contains(&expected_text), "{expected_text} is not named in {problem:?}");
     }
     assert!(two.core.bodies().is_empty() && one.core.bodies().is_empty());
 }
@@ -225,7 +228,7 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
              kv-protocol: {protocol}"
         )
     };
-    for (head, named) in [
+    for (head, expected_text) in [
         (head("1", "1", "c1", "3"), "copies of one data directory"),
         (head("2", "7", "c1", "3"), "the message is for node n7"),
         (head("2", "1", "c2", "3"), "00000000000000c2"),
@@ -233,7 +236,10 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
     ] {
         let (status, text) = send_http(&one.address, &head, b"");
         assert_eq!(status, 409, "{text}");
-        assert!(text.contains(named) && text.contains("application/problem+json"), "{text}");
+        assert!(
+            text.contains(expected_text) && text.contains("application/problem+json"),
+            "{text}"
+        );
     }
     // Without these headers, the cluster and the recipient in the frame itself are checked.
     for (cluster, from, to) in [(CLUSTER, 2, 7), (ClusterId(2), 2, 1)] {
@@ -246,7 +252,7 @@ fn messages_of_another_cluster_or_for_another_node_are_refused_with_409() {
         let (status, text) = send_http(&one.address, "POST /raft/append-entries HTTP/1.1", &frame);
         assert_eq!(status, 409, "{text}");
     }
-    assert!(one.core.bodies().is_empty(), "no message reached the core");
+    assert!(one.core.bodies().is_empty(), "a refused message has reached the Raft core");
 }
 
 #[test]
@@ -300,12 +306,12 @@ fn malformed_requests_are_refused_with_a_reason() {
         (405, "POST /raft/log HTTP/1.1".into(), b"", "allow: GET"),
         (426, "GET /raft/log HTTP/1.1".into(), b"", "upgrade: kv-raft"),
     ];
-    for (expected, head, body, named) in rows {
+    for (expected, head, body, expected_text) in rows {
         let (status, text) = send_http(&one.address, &head, body);
         assert_eq!(status, expected, "{head}: {text}");
-        assert!(text.contains(named), "{head}: {named:?} is not in {text}");
+        assert!(text.contains(expected_text), "{head}: {expected_text:?} is not in {text}");
     }
-    assert!(one.core.bodies().is_empty(), "no message reached the core");
+    assert!(one.core.bodies().is_empty(), "a refused message has reached the Raft core");
     two.send(message(2, 1, 5, heartbeat(1)));
     wait_until("the node still answers", || two.core.ids(Body::is_reply) == [5]);
 }
@@ -374,7 +380,7 @@ fn malformed_data_ends_only_its_own_stream() {
     assert_eq!(&response, b"HTTP/1.1 101");
     stream.write_all(&[&frame[..], &[0xff; 64]].concat()).expect("the node accepts the bytes");
     let mut rest = Vec::new();
-    // This may fail: closing a connection with unread bytes resets it.
+    // This read can fail: closing a connection with unread bytes resets it.
     let _ = stream.read_to_end(&mut rest);
     assert_eq!(one.core.ids(|body| matches!(body, Body::Append { .. })), [1]);
     two.send(message(2, 1, 5, append(5, 10)));

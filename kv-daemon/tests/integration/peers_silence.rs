@@ -18,21 +18,23 @@ use kv_service::call::Forwarded;
 use raft_core::message::Body;
 use raft_core::types::NodeId;
 
-/// A TCP proxy in front of a node. It numbers its connections. Those with a number below
-/// `dead_below` stay open, but everything sent on them is lost.
+/// A TCP proxy in front of a node. The proxy numbers its connections. Those with a number below
+/// `first_live_connection` stay open, but everything sent on them is lost.
 struct Proxy {
-    opened: AtomicUsize,
-    dead_below: AtomicUsize,
+    connection_count: AtomicUsize,
+    first_live_connection: AtomicUsize,
 }
 
 impl Proxy {
     fn start(target: u16, listener: TcpListener) -> Arc<Proxy> {
-        let proxy =
-            Arc::new(Proxy { opened: AtomicUsize::new(0), dead_below: AtomicUsize::new(0) });
+        let proxy = Arc::new(Proxy {
+            connection_count: AtomicUsize::new(0),
+            first_live_connection: AtomicUsize::new(0),
+        });
         let accepting = proxy.clone();
         thread::spawn(move || {
             for client in listener.incoming() {
-                let number = accepting.opened.fetch_add(1, Ordering::SeqCst);
+                let number = accepting.connection_count.fetch_add(1, Ordering::SeqCst);
                 let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", target)))
                 else {
                     continue;
@@ -62,17 +64,18 @@ impl Proxy {
     }
 
     fn is_dead(&self, number: usize) -> bool {
-        number < self.dead_below.load(Ordering::SeqCst)
+        number < self.first_live_connection.load(Ordering::SeqCst)
     }
 
     /// Loses everything on all connections, including new ones.
     fn cut(&self) {
-        self.dead_below.store(usize::MAX, Ordering::SeqCst);
+        self.first_live_connection.store(usize::MAX, Ordering::SeqCst);
     }
 
     /// New connections work. Those opened before stay dead.
     fn heal(&self) {
-        self.dead_below.store(self.opened.load(Ordering::SeqCst), Ordering::SeqCst);
+        self.first_live_connection
+            .store(self.connection_count.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 }
 
@@ -107,18 +110,19 @@ fn dead_connections_are_replaced_after_a_partition() {
     let (leader, follower) = (&nodes[0], &nodes[1]);
     let next = AtomicU64::new(1);
     let id = || next.fetch_add(1, Ordering::SeqCst);
-    let answered = |wanted: u64| leader.core.ids(Body::is_reply).contains(&wanted);
-    let long = Duration::from_secs(60);
+    let answered = |message_id: u64| leader.core.ids(Body::is_reply).contains(&message_id);
+    let long_timeout = Duration::from_secs(60);
 
     let (first, second) = (id(), id());
     leader.send(message(1, 2, first, append(1, 10)));
     leader.send(message(1, 2, second, heartbeat(1)));
     wait_until("both are answered", || answered(first) && answered(second));
-    let sent = follower.block_on(follower.forward(NodeId(1), put(10), long)).expect("no panic");
+    let sent =
+        follower.block_on(follower.forward(NodeId(1), put(10), long_timeout)).expect("no panic");
     assert!(matches!(sent, Forwarded::Answered(Ok(_))), "{sent:?}");
 
     proxies.iter().for_each(|proxy| proxy.cut());
-    let stuck = follower.forward(NodeId(1), put(11), long);
+    let stuck = follower.forward(NodeId(1), put(11), long_timeout);
     // Wait for six answer timeouts (400 ms each). By then the follower has heard nothing from the
     // leader for more than two seconds.
     wait_until("heartbeats go unanswered", || {
@@ -126,24 +130,28 @@ fn dead_connections_are_replaced_after_a_partition() {
         leader.send(message(1, 2, id(), heartbeat(2)));
         6 <= leader.peers.stats()[0].errors
     });
-    assert!(!stuck.is_finished(), "TCP has not noticed that the connection is dead");
+    assert!(
+        !stuck.is_finished(),
+        "the request must still wait, because TCP has not noticed the outage"
+    );
 
     proxies.iter().for_each(|proxy| proxy.heal());
     wait_until("heartbeats are answered again", || {
-        let wanted = id();
-        leader.send(message(1, 2, wanted, heartbeat(3)));
+        let message_id = id();
+        leader.send(message(1, 2, message_id, heartbeat(3)));
         thread::sleep(Duration::from_millis(20));
-        answered(wanted)
+        answered(message_id)
     });
     wait_until("appends are answered again", || {
-        let wanted = id();
-        leader.send(message(1, 2, wanted, append(wanted, 10)));
+        let message_id = id();
+        leader.send(message(1, 2, message_id, append(message_id, 10)));
         thread::sleep(Duration::from_millis(20));
-        answered(wanted)
+        answered(message_id)
     });
     assert_eq!(follower.block_on(stuck).expect("no panic"), Forwarded::Broken);
-    let sent = follower.block_on(follower.forward(NodeId(1), put(12), long)).expect("no panic");
+    let sent =
+        follower.block_on(follower.forward(NodeId(1), put(12), long_timeout)).expect("no panic");
     assert!(matches!(sent, Forwarded::Answered(Ok(_))), "{sent:?}");
-    // Only the network was down, so the core must not be told that the leader is gone.
+    // Only the network was down, so the Raft core must not be told that the leader is gone.
     assert!(follower.core.down.lock().expect("not poisoned").is_empty());
 }

@@ -74,13 +74,13 @@ fn invalid_flags_are_explained_and_nothing_is_created() {
         (&["--segment-bytes", "lots"], "64MiB"),
         (&["--no-such-flag"], "--no-such-flag"),
     ];
-    for (i, (flags, part)) in rows.into_iter().enumerate() {
+    for (i, (flags, expected_text)) in rows.into_iter().enumerate() {
         let mut setup = Setup::new(sandbox.root(), &format!("node{i}"), sandbox.port());
         setup.flags = flags.iter().map(|flag| flag.to_string()).collect();
         let (exit, daemon) = setup.run();
         let log = daemon.stderr();
         assert_eq!(exit, Exit::Code(2), "{flags:?}: {log}");
-        assert!(log.contains(part), "{flags:?}: {part:?} is not in: {log}");
+        assert!(log.contains(expected_text), "{flags:?}: {expected_text:?} is not in: {log}");
         assert!(!setup.data.exists(), "{flags:?}: the directory was created");
     }
 }
@@ -101,7 +101,6 @@ fn settings_can_be_checked_without_starting() {
     let (exit, daemon) = setup.run();
     assert_eq!(exit, Exit::Code(2), "{}", daemon.stderr());
     assert!(daemon.stderr().contains("no-such-file"), "{}", daemon.stderr());
-    setup.flags.truncate(1);
 
     setup.flags = vec!["--help".to_owned()];
     let (exit, daemon) = setup.run();

@@ -36,12 +36,12 @@ fn allow_open_files(files: u64) {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < files) {
         let raised = Rlimit { current: Some(files), maximum: limit.maximum };
-        setrlimit(Resource::Nofile, raised).expect("the hard limit is higher");
+        setrlimit(Resource::Nofile, raised).expect("the hard limit allows this many open files");
     }
 }
 
 #[test]
-fn idle_clients_leave_enough_files_for_the_log() {
+fn idle_clients_leave_enough_file_descriptors_for_the_log() {
     let sandbox = Sandbox::new();
     let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
     let mut daemon = start_limited(&setup, 700);
@@ -62,7 +62,7 @@ fn idle_clients_leave_enough_files_for_the_log() {
 }
 
 #[test]
-fn a_node_with_too_few_files_says_how_to_get_more() {
+fn a_node_with_a_low_open_file_limit_says_how_to_raise_it() {
     let sandbox = Sandbox::new();
     let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
     let mut daemon = start_limited(&setup, 100);
@@ -70,7 +70,7 @@ fn a_node_with_too_few_files_says_how_to_get_more() {
     assert!(daemon.stderr().contains("ulimit -n"), "{}", daemon.stderr());
 }
 
-/// The metric for memory exists only on Linux.
+/// Runs only on Linux, because the memory metric exists only there.
 #[cfg(target_os = "linux")]
 #[test]
 fn slow_readers_of_a_value_share_its_memory() {
@@ -94,7 +94,8 @@ fn slow_readers_of_a_value_share_its_memory() {
     assert!(values < 8, "24 readers take the memory of {values} values");
 }
 
-/// The nodes start with a soft limit of 1,024 open files, as in most shells, and raise it.
+/// The nodes start with a soft limit of 1,024 open files, as in most shells, and raise that limit
+/// themselves.
 #[cfg(target_os = "linux")]
 #[test]
 fn idle_and_slow_clients_do_not_disturb_others() {
@@ -133,7 +134,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     for mut client in idle {
         client.set_nonblocking(true).expect("a socket");
         let read = client.read(&mut [0]).map_err(|error| error.kind());
-        assert_eq!(read, Err(ErrorKind::WouldBlock), "an idle client was not kept");
+        assert_eq!(read, Err(ErrorKind::WouldBlock), "the node has closed an idle connection");
     }
     assert!(memory < 512 << 20, "{memory} bytes");
 }
@@ -166,23 +167,23 @@ struct SlowClient {
 impl SlowClient {
     fn new(port: u16, number: usize) -> SlowClient {
         let mut connection = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
-        let begin = match number % 3 {
+        let request_start = match number % 3 {
             0 => "GET /kv/large HTTP/1.1\r\nhost: test\r\nx-slow: ",
             1 => "PUT /kv/slow HTTP/1.1\r\nhost: test\r\ncontent-length: 100000\r\n\r\n",
             _ => "GET /kv/large HTTP/1.1\r\nhost: test\r\n\r\n",
         };
-        connection.write_all(begin.as_bytes()).expect("the connection is still open");
+        connection.write_all(request_start.as_bytes()).expect("the connection is still open");
         connection.set_nonblocking(true).expect("a socket");
         SlowClient { port, number, connection }
     }
 
     fn transfer_one_byte(&mut self) {
         let byte = &mut [b'x'];
-        let done = match self.number % 3 {
+        let result = match self.number % 3 {
             0 | 1 => self.connection.write(byte),
             _ => self.connection.read(byte),
         };
-        let is_open = match done {
+        let is_open = match result {
             Ok(bytes) => 0 < bytes,
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         };

@@ -13,7 +13,7 @@ use crate::support::kv::{KvOutput, kv};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// `kv recover` adds this number to every revision.
+/// `kv recover` adds this number to every revision, so that old revisions no longer match.
 const REVISION_OFFSET: u64 = 1 << 32;
 
 /// Runs `kv recover` on these directories and returns its exit code and output.
@@ -58,8 +58,8 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     }
     let old = cluster.setup(0).data.clone();
     let new = old.with_file_name("node1.recovered");
-    let everything = || (contents(&old), fs::read(old.join("LOCK")).expect("a lock file"));
-    let before = everything();
+    let all_files = || (contents(&old), fs::read(old.join("LOCK")).expect("a lock file"));
+    let before = all_files();
 
     let shown = recover(&[&old], &[]);
     assert_eq!(shown.code, Some(0), "{shown:?}");
@@ -72,7 +72,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     let start = format!("kv serve --id node1 --port {} --data-dir {}", ports[0], new.display());
     let join = format!("kv serve --id node2 --port {} --join 127.0.0.1:{}", ports[1], ports[0]);
     assert!(recovered.err.contains(&start) && recovered.err.contains(&join), "{recovered:?}");
-    assert_eq!(everything(), before, "the old directory was changed");
+    assert_eq!(all_files(), before, "the old directory was changed");
     assert_refused(&recover(&[&old], &["--yes"]), &["node1.recovered exists already"]);
 
     // A single node started on the recovered directory serves all keys.
@@ -106,15 +106,17 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
 
     // The survivor is started on its old directory. It finds the new nodes at the addresses of its
     // old peers, but neither side accepts the other.
-    let ours = cluster.health(0).expect("node1 runs").cluster.expect("a cluster id");
+    let new_cluster_id = cluster.health(0).expect("node1 runs").cluster.expect("a cluster id");
     let mut outdated = Setup::new(cluster.sandbox.root(), "node1", cluster.sandbox.port());
     outdated.data = old;
     outdated.peers = ports[1..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut outdated = outdated.start();
     outdated.wait_alive();
-    outdated.wait_log(&ours);
+    outdated.wait_log(&new_cluster_id);
     wait_until("the outdated node reports that its peers are in another cluster", || {
-        outdated.health().is_some_and(|health| health["status"].to_string().contains(&ours))
+        outdated
+            .health()
+            .is_some_and(|health| health["status"].to_string().contains(&new_cluster_id))
     });
     let refused = outdated.call(&Request::put("/kv/color?timeout=1s", b"green")).expect("a reply");
     assert!(matches!(refused.status, 503 | 504), "{refused:?}");
@@ -131,7 +133,7 @@ fn the_directory_with_the_newest_log_is_the_best() {
     cluster.put(0, "/kv/color", b"green");
     let dirs: Vec<_> = (0..3).map(|i| cluster.setup(i).data.clone()).collect();
 
-    // Nothing is lost yet: two nodes still serve.
+    // Recovery is refused while nodes of the old cluster are still running.
     let process = cluster.daemon(0).id().to_string();
     assert_refused(&recover(&[&dirs[0]], &["--yes"]), &["in use by process", &process]);
     assert_refused(&recover(&[&dirs[2]], &["--yes"]), &["is still running", "127.0.0.1", "node"]);
@@ -164,19 +166,19 @@ fn what_cannot_be_recovered_is_refused() {
         daemon.kill();
         daemon.setup().data.clone()
     };
-    let (one, two) = (start("node1"), start("node2"));
-    assert_refused(&recover(&[&one, &two], &["--yes"]), &["belongs to cluster", "node2"]);
-    assert_refused(&recover(&[&one, &one], &["--yes"]), &["named twice"]);
+    let (dir1, dir2) = (start("node1"), start("node2"));
+    assert_refused(&recover(&[&dir1, &dir2], &["--yes"]), &["belongs to cluster", "node2"]);
+    assert_refused(&recover(&[&dir1, &dir1], &["--yes"]), &["named twice"]);
     let missing = sandbox.path("missing");
     assert_refused(&recover(&[&missing], &["--yes"]), &["missing: ", "no data of a node"]);
     assert!(!missing.exists(), "the missing directory was created");
 
-    let damaged = find_in_log(&one, &[7; 6000]).plus(3000);
-    damaged.flip();
-    let before = contents(&one);
-    assert_refused(&recover(&[&one], &["--yes"]), &["is damaged at byte", &damaged.name()]);
-    assert_eq!(contents(&one), before);
-    assert!(!one.with_file_name("node1.recovered").exists());
+    let damaged_at = find_in_log(&dir1, &[7; 6000]).plus(3000);
+    damaged_at.flip();
+    let before = contents(&dir1);
+    assert_refused(&recover(&[&dir1], &["--yes"]), &["is damaged at byte", &damaged_at.name()]);
+    assert_eq!(contents(&dir1), before);
+    assert!(!dir1.with_file_name("node1.recovered").exists());
 }
 
 /// A removed node that is still running does not block the recovery, because it cannot be part of a
@@ -202,7 +204,7 @@ fn a_removed_node_that_runs_is_no_reason_to_refuse() {
 /// program could be that member: a member with TLS rejects the query, and a paused member never
 /// answers it.
 #[test]
-fn a_program_at_the_address_of_a_member_may_be_that_member() {
+fn an_unidentified_program_at_the_address_of_a_member_blocks_recovery() {
     let sandbox = Sandbox::new();
     let mut daemon = Setup::new(sandbox.root(), "node1", sandbox.port()).start();
     daemon.wait_ready();

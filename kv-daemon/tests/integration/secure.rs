@@ -19,9 +19,9 @@ use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// Method, target and required role of each endpoint: `-` = no token, `r` = reader, `w` = writer,
-/// `a` = admin, `n` = another node. A trailing `x` means that a token restricted to a different key
-/// prefix is refused.
+/// The method, target (path and query) and required role of each endpoint: `-` = no token, `r` =
+/// reader, `w` = writer, `a` = admin, `n` = another node. A trailing `x` means that a token
+/// restricted to a different key prefix is refused.
 const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/kv/app/a", "rx"),
     ("PUT", "/kv/app/a", "wx"),
@@ -113,33 +113,34 @@ fn every_endpoint_checks_who_asks() {
         node.ask(method, target, headers, body).status
     };
     for (method, target, needed) in ENDPOINTS {
-        let nobody = if needed.starts_with('-') { None } else { Some(401) };
-        let rows = match &needed[..1] {
+        let anonymous = if needed.starts_with('-') { None } else { Some(401) };
+        // The status that refuses `reader`, `writer`, `admin` and `other`; `None` if accepted.
+        let refusals = match &needed[..1] {
             "-" => [None; 4],
             "r" => [None, None, None, None],
             "w" => [Some(403), None, None, None],
             "a" => [Some(403), Some(403), None, Some(403)],
             _ => [Some(403); 4],
         };
-        let nobody = if *needed == "n" { Some(403) } else { nobody };
+        let anonymous = if *needed == "n" { Some(403) } else { anonymous };
         let is_other_refused = needed.ends_with('x');
-        let [reads, writes, admins, others] = rows;
+        let [reads, writes, admins, others] = refusals;
         let others = if is_other_refused { Some(403) } else { others };
         let expected = [
-            ("", nobody),
-            ("wrong", nobody),
+            ("", anonymous),
+            ("wrong", anonymous),
             (&reader, reads),
             (&writer, writes),
             (&admin, admins),
             (&other, others),
         ];
-        for (who, (token, refused)) in expected.into_iter().enumerate() {
+        for (who, (token, expected_refusal)) in expected.into_iter().enumerate() {
             let status = ask(method, target, token);
-            let found = Some(status).filter(|status| [401, 403].contains(status));
-            assert_eq!(found, refused, "{method} {target} as {who}: {status}");
+            let refusal = Some(status).filter(|status| [401, 403].contains(status));
+            assert_eq!(refusal, expected_refusal, "{method} {target} as {who}: {status}");
         }
     }
-    // A client sees only those keys of a lease that it may use.
+    // Of the keys attached to a lease, a client sees only those that its token allows.
     let bearer = |token: &str| format!("Authorization: Bearer {token}");
     let lease = br#"{"ttl":"1h","id":99}"#;
     assert_eq!(node.ask("POST", "/leases", &[&bearer(&admin)], lease).status, 201);
@@ -205,39 +206,39 @@ fn a_page_of_another_site_cannot_write() {
 }
 
 #[test]
-fn a_token_has_its_own_retry_keys_and_its_watches_end_with_it() {
+fn each_token_has_its_own_retry_keys_and_removing_it_ends_its_open_requests() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("tokens").display().to_string();
     let bearer =
         |name| format!("Authorization: Bearer {}", new_token(&file, name, &["--role", "write"]));
-    let stays = bearer("stays");
+    let kept = bearer("stays");
     let one_token = fs::read(&file).unwrap();
     // Simulate a text editor that strips the final newline.
     fs::write(&file, one_token.trim_ascii_end()).unwrap();
-    let leaves = bearer("leaves");
+    let revoked = bearer("leaves");
     // `kv token new` rejects this prefix, because a node would not start with it in the file.
     assert_eq!(kv(&["token", "new", "x", "--file", &file, "--prefix", "app"]).code, Some(2));
     let node = OneNode::start(&format!("--auth-file {file}"));
-    for (token, revision) in [(&stays, 2), (&leaves, 3), (&stays, 2)] {
+    for (token, revision) in [(&kept, 2), (&revoked, 3), (&kept, 2)] {
         let put = node.ask("PUT", "/kv/a", &[token, "Idempotency-Key: same"], b"1");
         assert_eq!(put.json()["revision"], revision);
     }
 
     let open = |target: &str| {
         let mut connection = node.connect();
-        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{leaves}\r\n\r\n");
+        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{revoked}\r\n\r\n");
         connection.send(request.as_bytes()).unwrap();
         connection
     };
     let (_watch, mut long_poll) = (open("/watch?key=a"), open("/kv/a?wait=10m&index=3"));
     let mut upload = node.connect();
-    let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{leaves}\r\ncontent-length: 1\r\n\r\n");
+    let head = format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{revoked}\r\ncontent-length: 1\r\n\r\n");
     upload.send(head.as_bytes()).unwrap();
-    let watches = || node.ask("GET", "/metrics", &[&stays], b"").metric("kv_watchers");
+    let watches = || node.ask("GET", "/metrics", &[&kept], b"").metric("kv_watchers");
     wait_until("the watch and the long poll are waiting", || watches() == 2);
     fs::write(&file, one_token).unwrap();
     wait_until("the watch has ended", || watches() == 1);
-    node.ask("PUT", "/kv/a", &[&stays], b"secret");
+    node.ask("PUT", "/kv/a", &[&kept], b"secret");
     assert_eq!(long_poll.receive("GET").unwrap().status, 401);
     upload.send(b"1").unwrap();
     assert_eq!(upload.receive("PUT").unwrap().status, 401);
@@ -337,8 +338,9 @@ fn a_mirror_has_its_own_token_and_certificates_for_the_target() {
     mirror.wait().unwrap();
 }
 
-/// The source is also the target here, so the target would accept the source's token. A mirror that
-/// is let in notices that both are the same cluster, and ends.
+/// One node is both source and target here, so the target would accept the source's token if the
+/// mirror sent it. Once the mirror is authenticated, it notices that both are the same cluster, and
+/// exits.
 #[test]
 fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
     let dir = TempDir::new().unwrap();
@@ -354,12 +356,12 @@ fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
     };
     let refused = mirror(&[]);
     assert!(refused.code == Some(7) && refused.err.contains("--dest-token"), "{refused:?}");
-    let let_in = mirror(&["--dest-token", &token]);
-    assert!(let_in.code == Some(2) && let_in.err.contains("same cluster"), "{let_in:?}");
+    let accepted = mirror(&["--dest-token", &token]);
+    assert!(accepted.code == Some(2) && accepted.err.contains("same cluster"), "{accepted:?}");
 }
 
-/// Regression: `kv mirror` reported that no server could be reached if the source refused its
-/// token, or if the target refused it and another server of the target was down.
+/// Regression: `kv mirror` reported that no server could be reached if the source refused the
+/// mirror's token, or if the target refused the token and another server of the target was down.
 #[test]
 fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
     let dir = TempDir::new().unwrap();
@@ -400,7 +402,7 @@ fn certificates_are_renewed_under_load() {
     // uses no TLS.
     let url = format!("https://127.0.0.1:{port}");
     // In TLS 1.3, a client without a certificate learns of the refusal only after the handshake.
-    // That may be before it sends the request (exit code 3) or after (exit code 6).
+    // That can be before it sends the request (exit code 3) or after (exit code 6).
     let refused = kv(&["-p", &port, "--ca", &ca, "--timeout", "1s", "get", "a"]);
     assert!(matches!(refused.code, Some(3 | 6)) && refused.out.is_empty(), "{refused:?}");
     assert_eq!(kv(&["-s", &url, "--timeout", "1s", "get", "a"]).code, Some(3));

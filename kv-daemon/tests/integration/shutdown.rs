@@ -36,18 +36,18 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
 /// at the other end of a pipe hangs.
 #[test]
 fn a_node_serves_and_stops_while_nobody_reads_its_log() {
-    let (unread, mut full) = pipe().expect("a pipe");
-    let stderr = full.try_clone().expect("another handle");
+    let (read_end, mut write_end) = pipe().expect("a pipe");
+    let stderr = write_end.try_clone().expect("another handle");
     // Keeps the pipe full until the other end is closed.
-    let filling = thread::spawn(move || full.write_all(&vec![b'\n'; 16 << 20]));
+    let filler_thread = thread::spawn(move || write_end.write_all(&vec![b'\n'; 16 << 20]));
     let sandbox = Sandbox::new();
     let setup = Setup::new(sandbox.root(), "node1", sandbox.port());
     let mut daemon = setup.start_with_stderr(stderr);
     daemon.wait_ready();
     daemon.put("/kv/color", b"blue");
     assert_eq!(daemon.terminate(), Exit::Code(0));
-    drop(unread);
-    assert!(filling.join().expect("no panic").is_err(), "nobody has read the log");
+    drop(read_end);
+    assert!(filler_thread.join().expect("no panic").is_err(), "nobody has read the log");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
         upload.begin_chunked_put("/kv/color").expect("the leader accepts the upload");
         upload.send_chunk(b"bl").expect("the leader accepts the upload");
         wait_until("the upload has started", || {
-            // The request for the metrics is counted as well.
+            // Two requests are in flight: the upload, and this request for the metrics.
             2 <= cluster.call(leader, &Request::get("/metrics")).metric("kv_http_inflight")
         });
         let daemon = cluster.daemon(leader);
@@ -114,7 +114,8 @@ fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
     panic!("no leader handed over and completed its requests in time");
 }
 
-/// No acknowledged write is lost, and every failed write has an outcome.
+/// No acknowledged write is lost, and every error response to a write says whether the write might
+/// have been applied.
 #[test]
 fn leaders_that_stop_under_load_lose_nothing() {
     let mut cluster = Cluster::start(3, &[]);

@@ -101,7 +101,7 @@ fn a_read_can_wait_for_a_change() {
     let node = OneNode::start("");
     node.put("/kv/a", b"1");
     let port = node.port();
-    let waited = thread::scope(|scope| {
+    let response = thread::scope(|scope| {
         let request = Request::get("/kv/a?wait=1m&index=2");
         let waiting = scope.spawn(move || send_once(port, &request).unwrap());
         wait_until("the read waits", || node.get("/metrics").text().contains("kv_watchers 1"));
@@ -109,7 +109,7 @@ fn a_read_can_wait_for_a_change() {
         node.put("/kv/a", b"2");
         waiting.join().unwrap()
     });
-    assert_eq!((waited.text(), waited.header("etag")), ("2", "\"4\""));
+    assert_eq!((response.text(), response.header("etag")), ("2", "\"4\""));
     assert_eq!(node.get("/kv/a?wait=1m&index=2").text(), "2", "the key has already changed");
     assert_eq!(node.get("/kv/a?wait=10ms&index=9").text(), "2");
     assert_eq!(node.get("/kv/a?wait=10ms").status, 400);
@@ -122,7 +122,7 @@ fn older_states_can_be_read_until_the_history_is_compacted() {
     assert_eq!(node.get("/kv/a?rev=3").text(), "2");
     assert_eq!(node.get("/kv?rev=2").json()["items"][0]["value"], "1");
     assert_eq!(node.get("/kv/a?rev=5").problem(), "future-revision");
-    // The history may take an eighth of the quota.
+    // The history is limited to an eighth of the quota, so these writes cause a compaction.
     let mut connection = node.connect();
     let value = [b'v'; 1000];
     for _ in 0..200 {
@@ -163,7 +163,7 @@ async fn next_events(client: &Client, from: EventId, count: usize) -> Vec<Event>
 }
 
 /// The client reopens its watch again and again while nodes are killed. Each revision is one write
-/// here, so the revisions show whether missing, duplicate or out-of-order event.
+/// here, so the revisions reveal any missing, duplicate or out-of-order event.
 #[test]
 fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     let mut cluster = Cluster::start(3, &[]);
@@ -224,10 +224,10 @@ fn a_client_that_comes_back_misses_nothing_while_nodes_are_killed() {
     });
 }
 
-/// A long poll waits even if the key's last change has been compacted out of the history. If it
-/// returned at once, a client waiting on an old key would poll in a busy loop.
+/// A long poll waits even if the key's last change has been compacted out of the history. If the
+/// poll returned at once, a client waiting on an old key would poll in a busy loop.
 #[test]
-fn a_long_poll_waits_although_the_last_change_of_the_key_is_forgotten() {
+fn a_long_poll_waits_although_the_last_change_of_the_key_is_compacted() {
     let node = OneNode::start("--quota 1MiB");
     node.put("/kv/old", b"1");
     wait_until("the key's last change is compacted", || {
@@ -275,7 +275,7 @@ fn many_watchers_wait_for_their_keys_and_all_get_a_change() {
 }
 
 #[test]
-fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
+fn a_watch_of_an_unchanged_key_survives_the_compaction_of_the_history() {
     let node = OneNode::start("--quota 1MiB");
     let mut quiet = Stream::open(node.port(), "key=quiet", "");
     quiet.read_until("event:progress");
@@ -294,10 +294,10 @@ fn a_watch_of_a_quiet_key_goes_on_although_old_changes_are_forgotten() {
     assert!(!received.contains("compacted"), "{received}");
 }
 
-/// The server detects a dead client only by sending to it. Regression: if unrelated changes kept
-/// waking a watch, it never sent a progress event.
+/// The server detects a dead client only by sending to it. Regression: a watch never sent a
+/// progress event while unrelated changes kept waking it.
 #[test]
-fn a_watch_that_is_often_woken_in_vain_still_sends_its_progress() {
+fn a_watch_that_unrelated_changes_keep_waking_still_sends_progress_events() {
     let node = OneNode::start("");
     // The keys of this range have no common prefix, so every change wakes the watch.
     let mut stream = Stream::open(node.port(), "start=a&end=c", "");

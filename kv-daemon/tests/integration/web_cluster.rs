@@ -69,9 +69,9 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     browser.assert_clean_console(&TRANSIENT_STATUSES);
 }
 
-/// `RATES_SECONDS=60` collects rates for longer, for the screenshot.
+/// Set `RATES_SECONDS=60` to collect rates for longer, so that the screenshot shows more data.
 #[test]
-fn the_log_and_the_rates_go_on_while_the_leader_is_killed() {
+fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.wait_leader();

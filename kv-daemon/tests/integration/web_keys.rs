@@ -109,7 +109,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 }
 
 #[test]
-fn of_two_edits_at_once_only_one_is_written() {
+fn only_one_of_two_concurrent_edits_is_written() {
     let Some(browser) = Browser::start() else { return };
     let cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
@@ -169,6 +169,7 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
         tab.press("End");
         tab.text(".tree").contains("09999")
     });
+    // The tree has one row for the folder and one for each key, each 28 pixels high.
     assert_eq!(tab.evaluate("document.querySelector('.tree').scrollHeight"), 10_001 * 28);
     assert_eq!(tab.evaluate("document.querySelectorAll('.row').length < 50"), true);
     write_until_highlighted(&cluster, &tab, "user/09998");

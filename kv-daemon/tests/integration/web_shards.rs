@@ -28,7 +28,7 @@ fn the_clusters_their_slots_and_the_owner_of_a_key_are_shown() {
 }
 
 #[test]
-fn a_cluster_is_added_and_its_slots_are_seen_to_move() {
+fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
     let Some(browser) = Browser::start() else { return };
     let dev = DevDir::new();
     let port = dev.up(3, 1)[0];
@@ -55,8 +55,8 @@ fn a_cluster_is_added_and_its_slots_are_seen_to_move() {
     tab.fill("[name=urls]", &format!("http://{}", setup.address()));
     confirm();
     tab.wait_text("p", "0 of 4,096 slots moved, paused.");
-    // The new cluster serves no slot yet, but the slots that will move to it are striped in its
-    // color.
+    // The new cluster serves no slot yet, but the page already draws stripes of its color on the
+    // slots that will move to it.
     assert_eq!(tab.evaluate(COUNT_COLORS), 4);
 
     tab.click("button", "Limit");

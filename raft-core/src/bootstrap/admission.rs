@@ -21,8 +21,8 @@ const SILENCE_MIN_OTHER_ADDRESS: Duration = Duration::from_secs(30);
 /// set, otherwise as a reader (a member that never votes). If the node has the name or address of a
 /// silent member, that member is assumed to have lost its disk, and the node replaces it.
 ///
-/// `silent_for` returns the time since a member last answered the leader. The error is a message
-/// for the operator.
+/// `silent_for` returns the time since a given member last answered the leader. The error is a
+/// message for the operator.
 pub fn admit(
     hello: &Hello,
     cluster: ClusterId,
@@ -54,32 +54,33 @@ pub fn admit(
     };
     let goal = if votes { LearnerGoal::Voter } else { LearnerGoal::Reader };
     // Two members may match: one that has lost its disk, and the node that is already replacing it.
-    // Check the member that answered most recently.
+    // Check the one that answered most recently, so that the new node is refused while that
+    // replacement still answers.
     let conflicting = membership.members().filter(conflicts);
     let Some((old, other)) = conflicting.min_by_key(|(id, _)| silent_for(*id)) else {
         return Ok((member, goal));
     };
     let is_at_same_address = canonical(&other.address) == canonical(&member.address);
-    let silent_min =
+    let silence_min =
         if is_at_same_address { SILENCE_MIN_SAME_ADDRESS } else { SILENCE_MIN_OTHER_ADDRESS };
-    let silent = silent_for(old);
-    if silent < silent_min {
+    let silence = silent_for(old);
+    if silence < silence_min {
         return Err(format!(
             "the member {} ({}) answered {} s ago: give the new node a different name and address, \
              or wait: it replaces that member when it has not answered for {} s",
             other.name,
             other.address,
-            silent.as_secs(),
-            silent_min.as_secs()
+            silence.as_secs(),
+            silence_min.as_secs()
         ));
     }
     // `old` may be a replacement that lost its own disk before it became a voter. In that case the
     // new node replaces the original voter.
-    let lost = match membership.learners().get(&old) {
+    let replaced_id = match membership.learners().get(&old) {
         Some(LearnerGoal::Replacement(voter)) => *voter,
         Some(LearnerGoal::Reader | LearnerGoal::Voter) | None => old,
     };
-    Ok((member, LearnerGoal::Replacement(lost)))
+    Ok((member, LearnerGoal::Replacement(replaced_id)))
 }
 
 /// Too few of the voters that would remain after a removal have answered.
@@ -94,8 +95,8 @@ pub struct MissingMajority {
 }
 
 /// Checks that a majority of the remaining voters has answered the leader since the request to
-/// remove `leaving` arrived. The consensus core still counts a voter that died a moment ago as
-/// reachable. So without this check the cluster could lose its majority.
+/// remove `leaving` arrived. This is needed because the consensus core still counts a voter that
+/// died a moment ago as reachable, and could accept a removal that leaves no working majority.
 pub fn check_removal(
     membership: &Membership,
     leaving: NodeId,
@@ -136,10 +137,10 @@ mod tests {
     }
 
     /// Asks a cluster of n1 (a:1) and n2 (b:1) to admit a new node. Both members have been silent
-    /// for `silent` seconds.
-    fn admit_fresh(name: &str, address: &str, silent: u64) -> Result<LearnerGoal, String> {
+    /// for `silence` seconds.
+    fn admit_fresh(name: &str, address: &str, silence: u64) -> Result<LearnerGoal, String> {
         let formation = formation_of(&[identity(1, "n1", "a:1"), identity(2, "n2", "b:1")]);
-        let silent_for = |_| Duration::from_secs(silent);
+        let silent_for = |_| Duration::from_secs(silence);
         admit(&fresh(name, address), formation.cluster, &formation.membership, true, silent_for)
             .map(|it| it.1)
     }

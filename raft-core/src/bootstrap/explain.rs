@@ -1,7 +1,8 @@
 //! Explains to operators, in one sentence, why a node has not formed a cluster yet and what to do.
-//! Each function returns a reason, or `None` if that reason does not apply.
+//! Most functions check for one reason, and return `None` if it does not apply.
 //!
-//! Only [`obstacle`] also affects the decision: no cluster forms while it returns a reason.
+//! The texts are only for display, with one exception: no cluster forms while [`config_mistake`]
+//! returns a reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use super::rounds::Bootstrap;
 use super::{Hello, Identity, NodeState, PROTOCOL, Wording};
 
 /// A mistake in the configuration that an operator has to correct before a cluster can form.
-pub(super) fn obstacle(bootstrap: &Bootstrap) -> Option<String> {
+pub(super) fn config_mistake(bootstrap: &Bootstrap) -> Option<String> {
     different_protocol(bootstrap)
         .or_else(|| wrong_name(bootstrap))
         .or_else(|| duplicate_name(bootstrap))
@@ -17,9 +18,9 @@ pub(super) fn obstacle(bootstrap: &Bootstrap) -> Option<String> {
 
 /// Returns the most helpful reason that applies. Permanent reasons come before temporary ones.
 pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
-    let has_cluster = peer_has_a_cluster(bootstrap);
-    if let Some(damaged) = &bootstrap.damaged {
-        let reason = has_cluster.or_else(|| obstacle(bootstrap)).unwrap_or_else(|| {
+    let cluster_reason = peer_has_a_cluster(bootstrap);
+    if let Some(damaged_dir) = &bootstrap.damaged_dir {
+        let reason = cluster_reason.or_else(|| config_mistake(bootstrap)).unwrap_or_else(|| {
             format!(
                 "no member that has its data answers at {}: start the other members, or, if a \
                  majority has permanently lost its data, see {}",
@@ -28,11 +29,11 @@ pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
             )
         });
         return format!(
-            "{damaged} is damaged, so this node has to join its cluster again: {reason}"
+            "{damaged_dir} is damaged, so this node has to join its cluster again: {reason}"
         );
     }
-    has_cluster
-        .or_else(|| obstacle(bootstrap))
+    cluster_reason
+        .or_else(|| config_mistake(bootstrap))
         .or_else(|| no_cluster_to_join(bootstrap))
         .or_else(|| no_other_node(bootstrap))
         .or_else(|| missing_answers(bootstrap))
@@ -47,8 +48,9 @@ fn peer_has_a_cluster(bootstrap: &Bootstrap) -> Option<String> {
     });
     let (hello, cluster) = formed?;
     let may_ask = bootstrap.member_to_ask().is_some();
-    if bootstrap.joins && !may_ask {
-        // One of the other reasons applies.
+    if bootstrap.must_join && !may_ask {
+        // This node already tries to join, so the advice below would not help. Let the caller
+        // report another reason.
         return None;
     }
     if may_ask {
@@ -71,7 +73,7 @@ fn peer_has_a_cluster(bootstrap: &Bootstrap) -> Option<String> {
 }
 
 fn no_cluster_to_join(bootstrap: &Bootstrap) -> Option<String> {
-    if !bootstrap.joins {
+    if !bootstrap.must_join {
         return None;
     }
     let join = bootstrap.wording.join;
@@ -102,7 +104,7 @@ fn different_protocol(bootstrap: &Bootstrap) -> Option<String> {
 
 fn wrong_name(bootstrap: &Bootstrap) -> Option<String> {
     let Wording { peers, join, name, .. } = bootstrap.wording;
-    let flag = if bootstrap.joins { join } else { peers };
+    let flag = if bootstrap.must_join { join } else { peers };
     bootstrap.peers.iter().find_map(|peer| {
         let wanted = peer.spec.name.as_ref()?;
         let (_, hello) = peer.answer.as_ref()?;
@@ -161,10 +163,10 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
     let setting = bootstrap.wording.peers;
     let ours: BTreeSet<Identity> = bootstrap.known().into_values().cloned().collect();
     let hellos = bootstrap.others().map(|(_, hello)| hello);
-    let differing: Vec<&Hello> = hellos.filter(|hello| set_of(hello) != ours).collect();
+    let differing: Vec<&Hello> = hellos.filter(|hello| known_nodes_of(hello) != ours).collect();
     let first = differing.first()?;
     if let NodeState::Fresh { digest: None } = first.state
-        && set_of(first).is_subset(&ours)
+        && known_nodes_of(first).is_subset(&ours)
     {
         // That node is still waiting for answers.
         return Some(format!(
@@ -181,7 +183,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
         union.extend(hello.known_nodes.iter().cloned());
     }
     let mut corrections = Vec::new();
-    let with_sets = differing.iter().map(|hello| (&hello.identity, set_of(hello)));
+    let with_sets = differing.iter().map(|hello| (&hello.identity, known_nodes_of(hello)));
     for (node, set) in with_sets.chain([(bootstrap.me(), ours.clone())]) {
         if set != union {
             let others = union.iter().filter(|other| other.node_id != node.node_id);
@@ -196,7 +198,7 @@ fn different_sets(bootstrap: &Bootstrap) -> Option<String> {
     ))
 }
 
-fn set_of(hello: &Hello) -> BTreeSet<Identity> {
+fn known_nodes_of(hello: &Hello) -> BTreeSet<Identity> {
     hello.known_nodes.iter().cloned().collect()
 }
 

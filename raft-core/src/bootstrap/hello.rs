@@ -1,5 +1,5 @@
 //! A node's description of itself, sent in answer to a hello request (`GET /raft/hello` in
-//! kv-daemon). Answering is not a promise and changes no state.
+//! kv-daemon). The answer does not commit the node to anything.
 
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
@@ -18,7 +18,7 @@ const NODES_MAX: usize = 256;
 /// How a node identifies itself. The cluster id is a digest of the identities of all members.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Identity {
-    /// The random id of its data directory.
+    /// The random id that is stored in the node's data directory.
     #[serde(with = "hex_id")]
     pub node_id: NodeId,
     /// The node's human-readable name (`--id`).
@@ -40,7 +40,8 @@ pub struct Hello {
     /// member lists the members of its cluster; that list is empty until it has read its log.
     #[serde(rename = "set")]
     pub known_nodes: Vec<Identity>,
-    /// The addresses in its `--peers`. Only shown to operators, when the sets of two nodes differ.
+    /// The addresses in the node's `--peers`. They are only used in a message to operators, when
+    /// two nodes have different `known_nodes`.
     pub peers: Vec<String>,
     /// See [`PROTOCOL`].
     pub protocol: u32,

@@ -6,8 +6,8 @@
 //! 1. Each node asks every address in its `--peers` which node is there ([`Hello`]). Once all have
 //!    answered, it knows the *set* of nodes: the id, name and address of each, as stated by that
 //!    node itself. The cluster id is a digest of this set.
-//! 2. It asks all of them again. If every node answers that it is fresh and has the same digest,
-//!    all agree on the set, and the set becomes the cluster ([`BootstrapDecision`]).
+//! 2. Each node asks all its peers again. If every node answers that it is fresh and has the same
+//!    digest, all agree on the set, and the set becomes the cluster ([`BootstrapDecision`]).
 //!
 //! Every node then writes the same membership to its log, as entry 1 of term 1. After that it
 //! stores the cluster id. From then on only the log determines the membership. At a restart
@@ -15,9 +15,9 @@
 //!
 //! Nothing here uses a socket, a clock or a file: the caller sends the hello requests and writes
 //! the result ([`node::form`](crate::node::form)). Most programs only need
-//! [`Node::open_member`](crate::node::Node::open_member), which does this for them. kv-daemon
-//! drives `Bootstrap` directly. The comments here name the flags of kv-daemon (`--peers`,
-//! `--join`, `--id`); a [`Wording`] sets the option names used in messages to operators.
+//! [`Node::open_member`](crate::node::Node::open_member), which does both for them. kv-daemon
+//! drives `Bootstrap` directly. The comments here name the flags of kv-daemon (`--peers`, `--join`,
+//! `--id`); a [`Wording`] sets the option names used in messages to operators.
 //!
 //! A fresh node can also join an existing cluster: it asks a member to add it
 //! ([`Bootstrap::member_to_ask`]), and the leader decides ([`admit`]). Once the node is on the

@@ -1,4 +1,4 @@
-//! Compares the flags of a node that belongs to a cluster with what its log says.
+//! Compares the flags of a restarting member with the membership in its log.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,9 @@ pub struct RestartCheck {
 }
 
 /// Compares the flags of a restarting node with the newest membership on its disk. Reports nothing
-/// if the log contains no membership yet, or if the membership does not list this node. Such a
-/// membership may be uncommitted, and the node can find that out only once it is running.
+/// if the log contains no membership yet, or if the membership does not list this node. A
+/// membership without this node might be uncommitted, so it does not prove that the node was
+/// removed. The node finds that out once it is running.
 pub fn check_restart(
     me: &Identity,
     peers: &[PeerSpec],

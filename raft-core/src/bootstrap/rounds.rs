@@ -5,10 +5,9 @@
 //! If a node finds that its peers belong to a cluster already, it asks to be added to that cluster
 //! ([`Bootstrap::member_to_ask`]). But it does so only if it was told to join, or if the cluster
 //! lists a member with the node's own name or address. Such a match means that the node is that
-//! member, restarted after losing its disk. It joins once it is on the list of members that a peer
-//! returns.
+//! member, restarted after losing its disk. The node has joined once a peer lists it as a member.
 //!
-//! Several members may lose their disks together. They must not form a new cluster beside the
+//! Several members might lose their disks together. They must not form a new cluster beside the
 //! existing one. So a fresh node waits for a while before it agrees to form a cluster, which gives
 //! the members of its old cluster time to contact it ([`Bootstrap::record_caller`]). A node whose
 //! data is damaged knows that it had a cluster, and never forms one
@@ -46,16 +45,16 @@ pub fn listen_time(election_timeout_min: Duration) -> Duration {
 #[derive(Debug)]
 pub struct Bootstrap {
     me: Identity,
-    /// Whether this node may only join an existing cluster, and never forms one.
-    pub(super) joins: bool,
+    /// Whether this node was told to join an existing cluster. It then never forms one.
+    pub(super) must_join: bool,
     /// Whether this node forms a single-node cluster if it knows no peer.
     may_form_alone: bool,
     pub(super) wording: Wording,
     /// The node does not agree to form a cluster before this time, because a member of an existing
     /// cluster may still contact it.
     listens_until: Time,
-    /// The damaged data directory of the member whose place this node takes.
-    pub(super) damaged: Option<String>,
+    /// Set if this node replaces a member whose data is damaged: names the damaged data directory.
+    pub(super) damaged_dir: Option<String>,
     version: String,
     pub(super) peers: Vec<Peer>,
     /// The number of the current round. In each round every address is asked once. A new round
@@ -128,25 +127,28 @@ pub enum BootstrapDecision {
 }
 
 impl Bootstrap {
-    /// Starts to form a cluster with `peers`, or to join their cluster. For the duration `listen`,
-    /// the node does not agree to form a new cluster, so that members of an existing cluster have
-    /// time to contact it; they try to reach a silent member about once a second. `version` is the
+    /// Starts to form a cluster with `peers`, or to join their cluster. During `listen_for`, the
+    /// node does not agree to form a new cluster, so that members of an existing cluster have time
+    /// to contact it; they try to reach a silent member about once a second. `version` is the
     /// program's version, used in messages.
     pub fn new(
         me: Identity,
         peers: Vec<PeerSpec>,
-        listen: Duration,
+        listen_for: Duration,
         version: &str,
         now: Time,
     ) -> Bootstrap {
-        Bootstrap::start(me, peers, false, now + listen, version, now)
+        Bootstrap::start(me, peers, false, now + listen_for, version, now)
     }
 
-    /// Starts to form a cluster of one node, after the time `listen`. If a member of an existing
-    /// cluster makes contact before then, this node was a member and has lost its disk. It then
-    /// rejoins that cluster instead.
-    pub fn alone(me: Identity, listen: Duration, version: &str, now: Time) -> Bootstrap {
-        Bootstrap { may_form_alone: true, ..Bootstrap::new(me, Vec::new(), listen, version, now) }
+    /// Starts to form a cluster of one node, after `listen_for` has passed. If a member of an
+    /// existing cluster makes contact before then, this node was a member and has lost its disk. It
+    /// then rejoins that cluster instead.
+    pub fn alone(me: Identity, listen_for: Duration, version: &str, now: Time) -> Bootstrap {
+        Bootstrap {
+            may_form_alone: true,
+            ..Bootstrap::new(me, Vec::new(), listen_for, version, now)
+        }
     }
 
     /// Starts to join the cluster to which these members belong.
@@ -155,10 +157,10 @@ impl Bootstrap {
     }
 
     /// Prevents this node from ever forming a cluster, because it was already a member of one.
-    /// `damaged` names its old, damaged data directory. Several members may be damaged by one power
-    /// failure, and together they would otherwise form an empty cluster.
-    pub fn replacing_damaged_dir(self, damaged: String) -> Bootstrap {
-        Bootstrap { damaged: Some(damaged), listens_until: Time::NEVER, ..self }
+    /// `damaged_dir` names its old, damaged data directory. Several members may be damaged by one
+    /// power failure, and together they would otherwise form an empty cluster.
+    pub fn replacing_damaged_dir(self, damaged_dir: String) -> Bootstrap {
+        Bootstrap { damaged_dir: Some(damaged_dir), listens_until: Time::NEVER, ..self }
     }
 
     /// Uses the option names of `wording` in the `Wait` messages, instead of [`Wording::FLAGS`].
@@ -169,7 +171,7 @@ impl Bootstrap {
     fn start(
         me: Identity,
         peers: Vec<PeerSpec>,
-        joins: bool,
+        must_join: bool,
         listens_until: Time,
         version: &str,
         now: Time,
@@ -181,11 +183,11 @@ impl Bootstrap {
         let peers = distinct.into_values().map(Peer::new).collect();
         let mut bootstrap = Bootstrap {
             me,
-            joins,
+            must_join,
             may_form_alone: false,
             wording: Wording::FLAGS,
             listens_until,
-            damaged: None,
+            damaged_dir: None,
             version: version.to_owned(),
             peers,
             round: 1,
@@ -264,10 +266,10 @@ impl Bootstrap {
         let knows_us = |hello: &Hello| {
             let is_same =
                 |it: &Identity| it.name == self.me.name || canonical(&it.address) == our_address;
-            self.joins || hello.known_nodes.iter().any(is_same)
+            self.must_join || hello.known_nodes.iter().any(is_same)
         };
         let hellos = self.peers.iter().filter_map(|peer| peer.answer.as_ref());
-        let of_members = hellos
+        let member_hellos = hellos
             .map(|(_, hello)| hello)
             .filter(|hello| matches!(hello.state, NodeState::Formed { .. }) && knows_us(hello));
         // A member that has also lost its data cannot add anybody.
@@ -279,13 +281,13 @@ impl Bootstrap {
         };
         // The members that answered may have stopped or been removed since, so the members that
         // they list are asked too.
-        let mut members: BTreeSet<&str> = of_members
+        let mut members: BTreeSet<&str> = member_hellos
             .flat_map(|hello| hello.known_nodes.iter().chain([&hello.identity]))
             .map(|member| member.address.as_str())
             .collect();
         members.retain(|address| canonical(address) != our_address && !is_fresh(address));
         let may_ask =
-            !members.is_empty() && !self.is_decided() && explain::obstacle(self).is_none();
+            !members.is_empty() && !self.is_decided() && explain::config_mistake(self).is_none();
         may_ask.then(|| members.iter().copied().nth(self.refusals % members.len())).flatten()
     }
 
@@ -338,7 +340,7 @@ impl Bootstrap {
         }
         let proposed = if self.listens_until <= now { self.possible_formation() } else { None };
         if proposed != self.proposed {
-            // Earlier answers confirmed another set.
+            // Earlier answers confirmed a different set, so all peers must be asked again.
             self.proposed = proposed;
             self.begin_round(now);
         }
@@ -355,13 +357,13 @@ impl Bootstrap {
         }
     }
 
-    /// The cluster that the known nodes would form, if every address has answered and there is no
-    /// obstacle.
+    /// The cluster that the known nodes would form, if every address has answered and the answers
+    /// reveal no mistake in the configuration.
     fn possible_formation(&self) -> Option<Formation> {
         let all_answered = self.peers.iter().all(|peer| peer.answer.is_some());
         let known = self.known();
         let is_enough = 2 <= known.len() || (self.may_form_alone && self.peers.is_empty());
-        let possible = all_answered && is_enough && explain::obstacle(self).is_none();
+        let possible = all_answered && is_enough && explain::config_mistake(self).is_none();
         possible.then(|| formation_of(&Vec::from_iter(known.into_values().cloned())))
     }
 

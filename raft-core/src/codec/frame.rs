@@ -9,10 +9,10 @@
 //!                                 an append, or the data of a snapshot chunk
 //! ```
 //!
-//! Integers are little-endian. The entries of an append directly follow its `prev` position, so
-//! their indexes are not sent. [`FrameDecoder::decode`] returns only well-formed messages: terms
-//! never decrease, memberships are valid, chunks lie inside their snapshot. The consensus core
-//! checks whether a message is consistent with the node's state.
+//! Integers are little-endian. The indexes of an append's entries are not sent, because they count
+//! up from the append's `prev` position. [`FrameDecoder::decode`] returns only well-formed
+//! messages: terms never decrease, memberships are valid, chunks lie inside their snapshot. The
+//! consensus core checks whether a message is consistent with the node's state.
 
 use std::borrow::Cow;
 
@@ -53,7 +53,7 @@ pub struct FrameDecoder {
 /// longer than [`HEAD_BYTES_MAX`], or when the frame has 4 GiB or more.
 pub fn encode_frame(cluster: ClusterId, message: &Message, out: &mut BytesMut) {
     let large = encode_frame_without_large(cluster, message, usize::MAX, out);
-    assert!(large.is_empty(), "no payload is that large");
+    assert!(large.is_empty(), "no payload should have been left out");
 }
 
 /// Like [`encode_frame`], but leaves out payloads of `large_min` bytes or more, which are too large
@@ -108,7 +108,8 @@ impl FrameDecoder {
     /// or if the frame is complete.
     pub fn missing(&self, buffer: &[u8]) -> usize {
         let Some(len) = buffer.get(..4) else { return 0 };
-        // Capped, because `decode` refuses a longer frame.
+        // The result is based on at most `frame_bytes_max` bytes, because `decode` refuses a longer
+        // frame.
         (PREFIX_BYTES + u32_of(len) as usize).min(self.frame_bytes_max).saturating_sub(buffer.len())
     }
 
@@ -131,12 +132,12 @@ impl FrameDecoder {
         if buffer.len().saturating_sub(PREFIX_BYTES) < len {
             return Ok(None);
         }
-        let whole = PREFIX_BYTES + len;
-        let read = read_frame(&buffer[..whole]);
+        let frame_len = PREFIX_BYTES + len;
+        let decoded = read_frame(&buffer[..frame_len]);
         // `advance` instead of `split_to`: no part of the frame is kept, and `split_to` would
         // needlessly make the buffer reference-counted.
-        buffer.advance(whole);
-        read.map(Some)
+        buffer.advance(frame_len);
+        decoded.map(Some)
     }
 }
 
@@ -163,7 +164,7 @@ fn read_frame(frame: &[u8]) -> Result<(ClusterId, Message), Malformed> {
         return Err(Malformed::new(format!("a message with the implausibly high term {term}")));
     }
     let mut payloads = Payloads { rest: payloads };
-    let body = join_body(body, term, &mut payloads)?;
+    let body = build_body(body, term, &mut payloads)?;
     if !payloads.rest.is_empty() {
         let text = format!("{} bytes after the last payload", payloads.rest.len());
         return Err(Malformed::new(text));
@@ -225,7 +226,7 @@ impl HeadBody {
     }
 }
 
-/// Like [`encode_payload`], but only borrows a command.
+/// Like [`encode_payload`], but borrows the bytes of a command instead of cloning them.
 fn payload_of(entry: &Entry) -> (u8, Cow<'_, Bytes>) {
     if let Payload::Command(command) = &entry.payload {
         return (KIND_COMMAND, Cow::Borrowed(command));
@@ -250,7 +251,7 @@ fn head_of(body: &Body) -> HeadBody {
             let mut heads = Vec::with_capacity(entries.len());
             let mut index = prev.index;
             for entry in entries {
-                assert_eq!(entry.index(), index.next(), "entries of an append have no gap");
+                assert_eq!(entry.index(), index.next(), "entries of an append must have no gap");
                 index = entry.index();
                 let (kind, payload) = payload_of(entry);
                 heads.push(HeadEntry { term: entry.term(), kind, length: length_of(&payload) });
@@ -288,7 +289,7 @@ fn head_of(body: &Body) -> HeadBody {
 /// Joins a head and its payloads. `term` is the sender's current term, so the sender's log cannot
 /// hold an entry of a later term.
 #[inline(always)]
-fn join_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<Body, Malformed> {
+fn build_body(head: HeadBody, term: Term, payloads: &mut Payloads<'_>) -> Result<Body, Malformed> {
     Ok(match head {
         HeadBody::PreVote { last } => {
             Body::PreVote { last: check_position("the last entry", last, term)? }

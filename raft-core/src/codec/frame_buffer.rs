@@ -10,7 +10,7 @@ use crate::message::Message;
 use crate::types::ClusterId;
 
 /// Payloads of at least this size are written from their own buffer. Smaller ones are copied, so
-/// that a batch of them is a single slice.
+/// that many of them can be written as a single slice.
 const LARGE_BYTES_MIN: usize = 32 << 10;
 
 /// A queue of encoded frames. Small payloads are copied into one buffer; large payloads are shared
@@ -21,6 +21,7 @@ pub struct FrameBuffer {
     bytes: BytesMut,
     /// Large payloads, each with the offset in `bytes` at which it belongs.
     large: VecDeque<(usize, Bytes)>,
+    /// The number of unwritten bytes, including large payloads.
     len: usize,
 }
 
@@ -135,9 +136,9 @@ mod tests {
                 let whole: Vec<u8> =
                     buffer.slices().iter().flat_map(|it| it.iter().copied()).collect();
                 assert_eq!(whole.len(), buffer.len());
-                let now = step.min(whole.len());
-                written.extend_from_slice(&whole[..now]);
-                buffer.advance(now);
+                let count = step.min(whole.len());
+                written.extend_from_slice(&whole[..count]);
+                buffer.advance(count);
             }
             assert!(written == expected, "in steps of {step}");
         }

@@ -102,12 +102,12 @@ fn append_value<T: Serialize>(value: &T, out: &mut BytesMut) -> usize {
     bincode::serde::encode_into_writer(value, Appender(out), BINCODE_CONFIG)
         .expect("our own types can always be encoded into memory");
     let len = out.len() - before;
-    assert!(len <= HEAD_BYTES_MAX, "a head of {len} bytes");
+    assert!(len <= HEAD_BYTES_MAX, "a head of {len} bytes exceeds the limit");
     len
 }
 
-/// Lets bincode append to a buffer. Unlike with `io::Write`, each integer is written with a few
-/// instructions instead of a call of `memcpy`.
+/// Lets bincode append to a buffer. Each integer is written with a few instructions, whereas
+/// `io::Write` would call `memcpy` for it.
 struct Appender<'a>(&'a mut BytesMut);
 
 impl Writer for Appender<'_> {

@@ -20,9 +20,9 @@ pub(crate) struct Campaign {
     /// The answers so far, without our own vote.
     votes: BTreeMap<NodeId, bool>,
     /// The id of the first request of this campaign. Answers to earlier requests are ignored. Such
-    /// a request may date from before a crash, so the vote may have been granted on the basis of
-    /// log entries that this node has since lost.
-    first_request: u64,
+    /// a request might date from before a crash, and the voter might have granted it because of log
+    /// entries that this node has since lost.
+    first_request_id: u64,
 }
 
 impl Campaign {
@@ -30,13 +30,13 @@ impl Campaign {
         Campaign {
             deadline: common.new_election_deadline(),
             votes: BTreeMap::new(),
-            first_request: common.message_id + 1,
+            first_request_id: common.message_id + 1,
         }
     }
 
     /// Whether this campaign has sent the request `id`.
     fn has_asked(&self, common: &Common, id: u64) -> bool {
-        (self.first_request..=common.message_id).contains(&id)
+        (self.first_request_id..=common.message_id).contains(&id)
     }
 
     /// The result so far, with our own vote.
@@ -74,14 +74,14 @@ impl Raft {
             }
             return;
         }
-        let lost = self.leader();
+        let old_leader = self.leader();
         let campaign = Campaign::new(&mut self.common);
         let before = mem::replace(&mut self.role, Role::PreCandidate(campaign));
         // Without a majority, the pre-vote repeats indefinitely. Only the first attempt is reported
         // to operators.
         let is_first = !matches!(before, Role::PreCandidate(_));
         let common = &mut self.common;
-        common.note_if_important(is_first, |c| match lost {
+        common.note_if_important(is_first, |c| match old_leader {
             Some(leader) => format!("no message from {leader} -> pre-vote? last {}", c.last()),
             None => format!("no leader known -> pre-vote? last {}", c.last()),
         });
@@ -122,8 +122,8 @@ impl Raft {
             // The leader of a term asks for pre-votes only after it has stepped down.
             self.become_follower(term, None, "the leader asks for pre-votes");
             self.common.leader_contact = None;
-            // This node may be the only one that can win. Keep the old election deadline, so that
-            // it campaigns no later than if the leader had simply gone silent.
+            // This node might be the only one that can win. Keep the old election deadline, so that
+            // this node campaigns no later than if the leader had simply gone silent.
             if let Role::Follower(follower) = &mut self.role {
                 follower.election_deadline = election_deadline;
             }
@@ -131,12 +131,12 @@ impl Raft {
         let hears_leader = self.has_recent_leader();
         let common = &mut self.common;
         // The election would be for the term after the sender's, which must be new to us.
-        let new_term = common.hard_state.term <= message.term;
+        let is_new_term = common.hard_state.term <= message.term;
         let is_voting = common.is_vote_unsynced();
-        let granted = new_term && !hears_leader && !is_voting && common.last() <= last;
+        let granted = is_new_term && !hears_leader && !is_voting && common.last() <= last;
         common.note(|c| {
             let Message { from, term, .. } = message;
-            let answer = match (granted, hears_leader, new_term) {
+            let answer = match (granted, hears_leader, is_new_term) {
                 (true, ..) => "yes",
                 (_, true, _) => "no, we heard from a leader",
                 (_, _, false) => "no, its term is old",
@@ -167,11 +167,12 @@ impl Raft {
         }
     }
 
-    /// Starts a new term and asks for votes. The requests are sent before our own vote is durable,
-    /// but this node becomes leader only after that vote is synced.
+    /// Starts a new term and asks for votes; `transfer` is set if the leader asked for this
+    /// election. The requests are sent before our own vote is durable, but this node becomes leader
+    /// only after that vote is synced.
     pub(crate) fn start_election(&mut self, transfer: bool) {
         let common = &mut self.common;
-        assert!(common.may_campaign(), "only voters campaign");
+        assert!(common.may_campaign(), "this node is not allowed to campaign");
         let hard_state =
             HardState { term: common.hard_state.term.next(), vote: Some(common.config.id) };
         common.set_hard_state(hard_state);
@@ -197,10 +198,10 @@ impl Raft {
         // One vote per term, and none for a log behind ours (thesis 3.6.1): together these rules
         // keep every committed entry in the log of each later leader. Our log includes entries not
         // synced yet.
-        let free = vote.is_none_or(|voted| voted == from) && !has_leader;
-        let granted = free && common.last() <= last;
+        let can_vote = vote.is_none_or(|voted| voted == from) && !has_leader;
+        let granted = can_vote && common.last() <= last;
         common.note(|c| {
-            let answer = match (granted, free) {
+            let answer = match (granted, can_vote) {
                 (true, _) => String::from("granted"),
                 (false, true) => String::from("no, its log is behind"),
                 (false, false) => match vote.filter(|voted| *voted != from) {
@@ -262,7 +263,7 @@ impl Common {
     /// If the sender is no longer a member, the answer says so.
     pub(crate) fn answer_pre_vote(&mut self, request: &Message, granted: bool) {
         let Message { from, id, term, .. } = *request;
-        let removed = self.removal_of(from);
+        let removed = self.removal_position(from);
         self.reply(from, id, Body::PreVoteReply { granted, request_term: term, removed });
     }
 

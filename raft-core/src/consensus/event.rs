@@ -34,11 +34,12 @@ pub enum Event {
     },
     /// This write and all before it are synced.
     Persisted(WriteId),
-    /// A received snapshot did not match its metadata, and was not installed. Comes before the
-    /// `Persisted` of the write that asked for the installation.
+    /// A received snapshot did not match its metadata, and was not installed. This event must come
+    /// before the `Persisted` of the write that asked for the installation.
     InstallFailed(LogPosition),
     /// The disk has no room for a snapshot that is being received, and the partial snapshot was
-    /// deleted. Comes before the `Persisted` of the write that carried the most recent chunk.
+    /// deleted. This event must come before the `Persisted` of the write that carried the most
+    /// recent chunk.
     NoSpaceForSnapshot(LogPosition),
     /// The state machine now holds the snapshot that [`Effects::restore`] named.
     Restored(LogPosition),
@@ -70,15 +71,15 @@ pub enum Event {
     },
 }
 
-/// The actions that the core has requested since the last `take_effects`. All of them may be
-/// carried out immediately and in any order, except that writes must keep the order of their ids
+/// The actions that the core has requested since the last `take_effects`. It is safe to carry out
+/// all of them immediately and in any order, except that writes must keep the order of their ids
 /// and entries must be applied in log order. The core withholds anything that depends on a write
 /// until [`Event::Persisted`] names that write.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// To be made durable; answer with `Event::Persisted(write.id)`.
     pub write: Option<Write>,
-    /// Messages that may be sent now.
+    /// Messages to send now.
     pub send: Vec<Message>,
     /// A durable snapshot to load into the state machine. When that is done, answer with
     /// `Event::Restored`. Until then `apply` stays empty.
@@ -108,9 +109,9 @@ pub struct ChunkRequest {
     pub to: NodeId,
     /// The snapshot.
     pub meta: SnapshotMeta,
-    /// Where in the body of the snapshot the chunk begins.
+    /// The offset of the chunk in the snapshot's body.
     pub offset: u64,
-    /// How many bytes; never beyond the body's end.
+    /// The length of the chunk in bytes. The chunk never extends beyond the end of the body.
     pub length: u64,
 }
 
@@ -127,7 +128,7 @@ pub enum ProposalRefusal {
         /// The node that is to lead.
         to: NodeId,
     },
-    /// The command is larger than an entry may be.
+    /// The command exceeds the size limit for an entry.
     TooLarge {
         /// The size of the command.
         bytes: u64,
@@ -145,7 +146,7 @@ pub enum ProposalRefusal {
     Stopped,
 }
 
-/// Why a read was refused. A read changes nothing, so it may always be tried again.
+/// Why a read was refused. A read changes nothing, so it is always safe to try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRefusal {
     /// No leader confirmed the read: neither this node, nor a leader that it knows.
@@ -200,7 +201,7 @@ pub enum MembershipChange {
         /// Its new name and address.
         member: Member,
     },
-    /// Removes a member. It may be the leader.
+    /// Removes a member. The leader can be removed too.
     Remove(NodeId),
 }
 
@@ -229,7 +230,7 @@ pub enum MembershipRefusal {
         /// That member or voter.
         by: NodeId,
     },
-    /// There are as many members as a cluster may have.
+    /// The cluster already has the maximum number of members.
     TooMany {
         /// The largest number allowed.
         members_max: usize,
@@ -300,7 +301,7 @@ pub struct Status {
     /// Whether this node leads and has committed an entry of its own term. Only then are reads
     /// answered.
     pub ready: bool,
-    /// The membership in force.
+    /// The membership in force: the newest one in the log, committed or not.
     pub membership: Membership,
     /// The newest committed membership.
     pub committed_membership: Membership,
@@ -325,7 +326,7 @@ pub struct PeerStatus {
     pub next: Index,
     /// Bytes of entries that were sent and not acknowledged.
     pub inflight_bytes: u64,
-    /// `probe`, `replicate` or `snapshot`.
+    /// How the leader replicates to the follower: `probe`, `replicate` or `snapshot`.
     pub state: &'static str,
     /// The time of the follower's last answer, not counting answers that took an election timeout
     /// or longer. Until the first answer, this is the time at which this leader began to send to
@@ -335,8 +336,8 @@ pub struct PeerStatus {
 
 impl Status {
     /// The time since a member last answered this leader or, if it never has, since the leader
-    /// began to send to it. Zero for this node itself. For other ids it is `Duration::MAX` if this
-    /// node does not lead, or if there is no such member.
+    /// began to send to it. Zero for this node itself. For any other id, the result is
+    /// `Duration::MAX` if this node does not lead or there is no such member.
     pub fn silent_for(&self, id: NodeId, now: Time) -> Duration {
         if id == self.id {
             return Duration::ZERO;

@@ -17,10 +17,10 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<NodeId>,
     /// When to start an election, unless this node hears from the leader before.
     pub(crate) election_deadline: Time,
-    /// Our log is known to match the leader's up to this index. It is either our commit index
-    /// (every leader has all committed entries) or the end of an append that we accepted *in this
-    /// term*. Later entries may differ from the leader's.
-    pub(crate) verified: Index,
+    /// Our log is known to match the leader's up to this index. The index is either our commit
+    /// index (every leader has all committed entries) or the end of an append that we accepted *in
+    /// this term*. Later entries might differ from the leader's.
+    pub(crate) matching_to: Index,
     /// Appends whose entries are not synced yet, oldest first: the message id of each, and the
     /// index of its last entry.
     unacknowledged: VecDeque<(u64, Index)>,
@@ -40,7 +40,7 @@ impl Follower {
         Follower {
             leader,
             election_deadline: common.new_election_deadline(),
-            verified: common.log.committed(),
+            matching_to: common.log.committed(),
             unacknowledged: VecDeque::new(),
             leader_commit: Index::ZERO,
             reads: FollowerReads::default(),
@@ -50,26 +50,27 @@ impl Follower {
     /// When the follower must next be woken. A node that has no membership, or was removed, never
     /// starts an election.
     pub(crate) fn deadline(&self, common: &Common) -> Time {
-        let listens = common.membership().is_empty() || common.is_removed();
-        let campaign = if listens { Time::NEVER } else { self.election_deadline };
+        let never_campaigns = common.membership().is_empty() || common.is_removed();
+        let campaign = if never_campaigns { Time::NEVER } else { self.election_deadline };
         campaign.min(self.reads.deadline(&common.config))
     }
 
-    /// The highest index that may be acknowledged: our log up to this index is durable, and known
-    /// to be equal to this leader's. Nothing may be acknowledged until the current term is durable
-    /// too.
+    /// The highest index that is safe to acknowledge: our log up to this index is durable, and
+    /// known to be equal to this leader's. Nothing may be acknowledged until the current term is
+    /// durable too.
     fn matched(&self, common: &Common) -> Index {
         if common.out.hard_state_durable() {
-            self.verified.min(common.log.durable())
+            self.matching_to.min(common.log.durable())
         } else {
             Index::ZERO
         }
     }
 
     /// Whether the leader's log is known to have a different term at `at.index`. If so, a correct
-    /// leader cannot have sent `at`, because a leader never changes its own entries (thesis 3.5).
+    /// leader cannot have sent the position `at`, because a leader never changes its own entries
+    /// (thesis 3.5).
     pub(crate) fn contradicts(&self, log: &Log, at: LogPosition) -> bool {
-        at.index <= self.verified && log.term_at(at.index).is_some_and(|term| term != at.term)
+        at.index <= self.matching_to && log.term_at(at.index).is_some_and(|term| term != at.term)
     }
 }
 
@@ -106,14 +107,14 @@ impl Raft {
             let result = AppendResult::Conflict { prev: prev.index, hint };
             return common.reply(from, id, Body::AppendReply { result });
         }
-        let covered = entries.last().map_or(prev.index, Entry::index);
+        let last_index = entries.last().map_or(prev.index, Entry::index);
         append_missing(common, entries);
-        follower.verified = follower.verified.max(covered);
-        follower.unacknowledged.push_back((id, covered));
+        follower.matching_to = follower.matching_to.max(last_index);
+        follower.unacknowledged.push_back((id, last_index));
         if UNACKNOWLEDGED_MAX < follower.unacknowledged.len() {
             follower.unacknowledged.pop_front();
         }
-        let known = commit.min(follower.verified);
+        let known = commit.min(follower.matching_to);
         common.log.commit(known);
         common.note(|c| {
             format!("append from {from} after {prev} -> last {}, committed {known}", c.last())
@@ -126,15 +127,15 @@ impl Raft {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
         let Some(leader) = follower.leader else { return };
         let matched = follower.matched(common);
-        let mut answered = None;
-        while let Some((id, covered)) = follower.unacknowledged.front()
-            && *covered <= matched
+        let mut newest_id = None;
+        while let Some((id, last_index)) = follower.unacknowledged.front()
+            && *last_index <= matched
             && common.out.hard_state_durable()
         {
-            answered = Some(*id);
+            newest_id = Some(*id);
             follower.unacknowledged.pop_front();
         }
-        if let Some(id) = answered {
+        if let Some(id) = newest_id {
             common.note(|_| format!("durable {matched} -> acknowledge to {leader}"));
             let result = AppendResult::Matched(matched);
             common.reply(leader, id, Body::AppendReply { result });
@@ -155,13 +156,13 @@ impl Raft {
         };
         follower.leader_commit = follower.leader_commit.max(leader_commit);
         // The leader caps `commit` at the index we acknowledged. But we may have restarted since,
-        // so also cap it at `verified` (pitfalls 26 and 35).
-        let known = commit.min(follower.verified);
+        // so also cap it at `matching_to` (pitfalls 26 and 35).
+        let known = commit.min(follower.matching_to);
         if common.log.commit(known) {
             common.note(|_| format!("heartbeat from {from} -> committed {known}"));
         }
         let matched = follower.matched(common);
-        let received = follower.verified;
+        let received = follower.matching_to;
         let applied = if common.snapshots.restoring() { Index::ZERO } else { common.log.applied() };
         common.reply(from, id, Body::HeartbeatReply { round, matched, received, applied });
     }

@@ -59,8 +59,14 @@ pub fn check(raft: &Raft) {
     assert!(log.last().term <= raft.term(), "the log holds an entry of a later term");
     match role {
         Role::Follower(follower) => {
-            assert!(log.committed() <= follower.verified, "committed beyond what was verified");
-            assert!(follower.verified <= log.last().index, "verified beyond the end of the log");
+            assert!(
+                log.committed() <= follower.matching_to,
+                "the commit index is beyond the entries known to match the leader's log"
+            );
+            assert!(
+                follower.matching_to <= log.last().index,
+                "the entries known to match the leader's log end after our log"
+            );
             assert!(follower.leader != Some(me), "a node follows itself");
         }
         Role::PreCandidate(_) => {}

@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!   start        snapshot          applied   committed             last
-//!     |  (tail)     |                 |          |                   |
+//!     |  (retained) |                 |          |                   |
 //!     .-------------+-----------------+----------+-------------------+
 //!                   ^ ............... durable lies in here ......... ^
 //! ```
 //!
 //! The rules, asserted in [`Log::check`]:
 //! - `start <= snapshot <= applied <= committed <= last`
-//! - `snapshot <= durable <= last`; `applied` may be above `durable`, if other nodes hold the entry
+//! - `snapshot <= durable <= last`; `applied` can be above `durable`, if other nodes hold the entry
 //!   durably
 //! - `durable <= written <= last`, where `written` is the last entry passed to storage for writing
 //! - indexes are contiguous, terms never decrease
@@ -88,7 +88,7 @@ impl Log {
         self.start
     }
 
-    /// The newest snapshot; its position is `0@0` when there is none.
+    /// The newest snapshot; its index and term are 0 when there is none.
     pub fn snapshot(&self) -> &SnapshotMeta {
         &self.snapshot
     }
@@ -154,8 +154,9 @@ impl Log {
         let mut bytes = 0;
         for slot in self.slots.range(self.offset(first)..self.offset(last.next())) {
             bytes += slot.entry.size();
-            // An entry that is too large ends the message. It is not skipped, but sent alone in the
-            // next message (pitfall 30 in `docs/raft.md`).
+            // Stop at the first entry that does not fit. That entry is not skipped: it comes first
+            // in the next message, even if it exceeds the limit by itself (pitfall 30 in
+            // `docs/raft.md`).
             if bytes_max < bytes && !entries.is_empty() {
                 break;
             }
@@ -221,17 +222,17 @@ impl Log {
         self.membership_position().index <= self.committed
     }
 
-    /// The membership that was in force before the newest one. Empty if there was no earlier
-    /// membership. If the newest membership is the snapshot's, returns the snapshot's membership,
-    /// because older ones are not kept.
+    /// The second newest membership; empty if there was none. If no entry above the snapshot
+    /// contains a membership, the second newest is no longer known, and the one in force is
+    /// returned.
     pub fn previous_membership(&self) -> &Membership {
         self.memberships.values().rev().nth(1).unwrap_or(&self.snapshot.membership)
     }
 
-    /// The newest membership that cannot be removed from the log any more. If the membership in
-    /// force is not known to be committed, the previous membership is committed, because a leader
-    /// waits for that commit before it appends another. The very first membership is safe too: all
-    /// members wrote it when they formed the cluster.
+    /// The newest membership that can no longer be truncated: the one in force if it is known to be
+    /// committed, and otherwise the previous one, because a leader commits each membership before
+    /// it appends the next. The very first membership counts as committed, because all members
+    /// wrote it when they formed the cluster.
     pub fn committed_membership(&self) -> &Membership {
         let previous = self.previous_membership();
         if self.is_membership_committed() || previous.is_empty() {
@@ -265,9 +266,10 @@ impl Log {
     }
 
     /// Removes every entry from `first` on, with the memberships they contain (pitfalls 3 and 4).
-    /// Returns whether any of them were handed to the disk.
+    /// Returns whether any removed entry was handed to the disk, so that the log on disk must be
+    /// truncated too.
     pub(crate) fn truncate(&mut self, first: Index) -> bool {
-        assert!(self.committed < first, "a committed entry is never truncated");
+        assert!(self.committed < first, "tried to truncate a committed entry");
         self.slots.truncate(self.offset(first));
         self.last = self.slots.back().map_or(self.start, |slot| slot.entry.position);
         self.memberships.split_off(&first);
@@ -307,7 +309,8 @@ impl Log {
     }
 
     /// Discards the entries that `snapshot` covers, except for the last `retained_bytes`. The
-    /// snapshot must be of our own state, and its file and its mark must be durable.
+    /// snapshot must be of our own state. Its file, and the log record that names it, must be
+    /// durable.
     pub(crate) fn compact(&mut self, snapshot: SnapshotMeta, retained_bytes: u64) {
         let at = snapshot.position.index;
         assert!(self.snapshot.position.index < at, "a new snapshot must have a higher index");
@@ -315,18 +318,18 @@ impl Log {
         assert!(self.holds(snapshot.position), "the snapshot's last entry is not in our log");
         self.memberships = self.memberships.split_off(&at.next());
         self.snapshot = snapshot;
-        self.trim_to_tail(retained_bytes);
+        self.discard_before_snapshot(retained_bytes);
     }
 
     /// Discards the entries at or below the snapshot, except for the last `bytes` of them.
-    pub(crate) fn trim_to_tail(&mut self, bytes: u64) {
+    pub(crate) fn discard_before_snapshot(&mut self, bytes: u64) {
         let at = self.snapshot.position.index;
         let Some(sum) = self.slot(at).map(|slot| slot.size_sum) else { return };
-        let beyond = |slot: &LogSlot| {
+        let is_discarded = |slot: &LogSlot| {
             let before = slot.size_sum - slot.entry.size();
             slot.entry.index() <= at && bytes < sum - before
         };
-        let count = self.slots.partition_point(beyond);
+        let count = self.slots.partition_point(is_discarded);
         if let Some(last) = count.checked_sub(1).and_then(|last| self.slots.get(last)) {
             self.start = last.entry.position;
             let kept = self.slots.split_off(count);
@@ -338,8 +341,8 @@ impl Log {
         }
     }
 
-    /// Frees at most `count` discarded entries. Freeing a million of them at once would delay the
-    /// next heartbeat.
+    /// Frees at most `count` discarded entries. There is a limit because freeing a million of them
+    /// at once would delay the next heartbeat.
     pub(crate) fn free_discarded(&mut self, count: usize) {
         if self.discarded.is_empty() {
             return;

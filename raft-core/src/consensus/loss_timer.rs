@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::types::Time;
 
-/// Tracks the messages in flight to one follower, and how long they may take.
+/// Tracks the messages in flight to one follower, and the time allowed for them.
 #[derive(Debug)]
 pub struct LossTimer {
     /// Messages that were not answered yet, oldest first.
@@ -32,8 +32,8 @@ struct SentMessage {
 /// The speed that is assumed until it is measured: 20 MB/s.
 const INITIAL_NANOS_PER_BYTE: u64 = 50;
 
-/// The slowest speed that is accepted: 10 KB/s. Slower measurements are caused by a disk that
-/// hangs, not by the connection.
+/// The slowest speed that is accepted: 10 KB/s. Slower measurements are raised to this speed,
+/// because they are caused by a disk that hangs, not by the connection.
 const NANOS_PER_BYTE_MAX: u64 = 100_000;
 
 /// The speed is measured only with at least this many bytes in flight. With fewer, the response
@@ -82,14 +82,14 @@ impl LossTimer {
         self.bytes = 0;
     }
 
-    /// Whether everything sent should have arrived by `now`. `timeout_min` is how long a small
-    /// message may take.
+    /// Whether everything sent should have arrived by `now`. `timeout_min` is the time allowed for
+    /// a small message.
     pub(crate) fn is_overdue(&self, timeout_min: Duration, now: Time) -> bool {
         let Some(newest) = self.unanswered.back() else { return true };
         newest.sent_at + self.timeout(timeout_min) <= now
     }
 
-    /// How long the newest message may take.
+    /// The time allowed for the newest message, which is queued behind all bytes in flight.
     pub(crate) fn timeout(&self, timeout_min: Duration) -> Duration {
         // Allow twice the measured time, since other traffic shares the connection.
         timeout_min + Duration::from_nanos(self.bytes.saturating_mul(self.nanos_per_byte * 2))
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_becomes_fast_again_is_believed_step_by_step() {
+    fn the_timeout_shrinks_gradually_when_a_connection_becomes_fast_again() {
         let mut timer = LossTimer::default();
         timer.record_sent(1, MIB, at(0));
         timer.record_answer(1, at(2000));

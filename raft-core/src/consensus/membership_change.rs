@@ -13,9 +13,9 @@
 //! The rules:
 //! - A leader appends a membership only after an entry of its own term is committed, and the
 //!   previous membership is committed too. So a log never contains two uncommitted memberships.
-//! - A node may campaign if it is a voter in its newest membership. Until that membership is known
-//!   to be committed, the voters of the previous membership may campaign too, because a removed
-//!   voter may be the only node with the entries that the others need.
+//! - A node is allowed to campaign if it is a voter in its newest membership. Until that membership
+//!   is known to be committed, so are the voters of the previous membership, because a removed
+//!   voter might be the only node with the entries that the others need.
 //! - A leader that is no longer a voter leads until its removal is committed. Then it transfers
 //!   leadership.
 
@@ -58,17 +58,17 @@ impl CatchUp {
 }
 
 impl Progress {
-    /// Whether the member is "in touch": it has answered within the last three heartbeat intervals.
-    pub(super) fn in_touch(&self, common: &Common) -> bool {
+    /// Whether the member has answered within the last three heartbeat intervals.
+    pub(super) fn is_responsive(&self, common: &Common) -> bool {
         self.has_answered && self.answered_within(common.now, common.config.heartbeat * 3)
     }
 }
 
 impl Leader {
-    /// Whether the member `id` is this node, or has answered us recently (see `in_touch`).
+    /// Whether the member `id` is this node, or has answered us recently (see `is_responsive`).
     fn can_reach(&self, common: &Common, id: NodeId) -> bool {
-        let in_touch = |progress: &Progress| progress.in_touch(common);
-        id == common.config.id || self.progress.get(&id).is_some_and(in_touch)
+        let is_responsive = |progress: &Progress| progress.is_responsive(common);
+        id == common.config.id || self.progress.get(&id).is_some_and(is_responsive)
     }
 
     /// Whether a membership may be appended now, joint or not.
@@ -93,7 +93,7 @@ impl Leader {
             let Some(progress) = self.progress.get_mut(id) else { continue };
             let reached = progress.matched.min(progress.applied);
             if !progress.catch_up.update(reached, committed, now, timeout)
-                || !progress.in_touch(common)
+                || !progress.is_responsive(common)
             {
                 continue;
             }
@@ -109,7 +109,7 @@ impl Leader {
         voters
     }
 
-    /// Whether a majority of these voters is in touch with us.
+    /// Whether a majority of these voters has answered us recently.
     fn check_quorum(
         &self,
         common: &Common,
@@ -207,21 +207,21 @@ impl Raft {
         if membership.learners().is_empty() {
             return;
         }
-        // If a voter that was to be replaced is reachable again, it keeps its place, its name and
-        // its address, and the learner that was to replace it is removed.
-        let unneeded = membership.learners().iter().find_map(|(id, goal)| match goal {
+        // Cancel a replacement if the old voter is reachable again: the voter stays, and the
+        // learner that was to replace it is removed.
+        let unneeded_learner = membership.learners().iter().find_map(|(id, goal)| match goal {
             LearnerGoal::Replacement(old) if leader.can_reach(common, *old) => Some(*id),
             _ => None,
         });
-        if let Some(id) = unneeded {
+        if let Some(id) = unneeded_learner {
             common.append_membership(membership.without_learner(id));
             return;
         }
         let voters = leader.next_voters(common);
         // A cluster of two stops when either node fails, so it is less reliable than a single node.
         // A single voter therefore waits for two learners.
-        let is_pair = membership.voters().len() == 1 && voters.len() == 2;
-        if !is_pair && voters != *membership.voters() {
+        let would_be_two = membership.voters().len() == 1 && voters.len() == 2;
+        if !would_be_two && voters != *membership.voters() {
             common.append_membership(membership.joint_with(voters));
         }
     }
@@ -259,8 +259,8 @@ impl Common {
     }
 
     /// Whether this node knows that it is no longer a member: from its own log, or from another
-    /// node. It is not enough that its log does not list it: the log of a new node may end before
-    /// the entry that adds it.
+    /// node. Being absent from the membership in its log is not enough: the log of a new node might
+    /// end before the entry that adds it.
     pub(crate) fn is_removed(&self) -> bool {
         let (log, me) = (&self.log, self.config.id);
         let by_log = log.has_membership_entry()
@@ -270,10 +270,11 @@ impl Common {
         by_log || self.removed_at.is_some_and(|at| log.membership_position() <= at)
     }
 
-    /// Returns the last committed position if `id` is not a member at that position. Returning the
-    /// position of the membership entry instead would not work: node `id` may have a newer
-    /// snapshot, and would then ignore the report as outdated (see [`Common::is_removed`]).
-    pub(crate) fn removal_of(&self, id: NodeId) -> Option<LogPosition> {
+    /// Returns the last committed position if `id` is not a member at that position. The result
+    /// tells node `id` that it was removed. The position of the membership entry would not do: node
+    /// `id` might have a newer snapshot, and would then ignore the report as outdated (see
+    /// [`Common::is_removed`]).
+    pub(crate) fn removal_position(&self, id: NodeId) -> Option<LogPosition> {
         let membership = self.membership();
         let is_removed = self.log.is_membership_committed()
             && !membership.is_empty()
@@ -296,7 +297,7 @@ fn changed_membership(
             };
             let is_same =
                 |other: &Member| other.name == member.name || other.address == member.address;
-            check_unused(current, *id, replaced, is_same)?;
+            check_no_conflict(current, *id, replaced, is_same)?;
             if current.voters().contains(id) {
                 return Ok(current.with_member(*id, member.clone()));
             }
@@ -326,7 +327,7 @@ fn changed_membership(
             // its new address while the other is still listed there. Check the name only if it
             // changes, because a voter and its replacement share a name.
             let has_new_name = member(*id)?.name != new.name;
-            check_unused(current, *id, None, |other| has_new_name && other.name == new.name)?;
+            check_no_conflict(current, *id, None, |other| has_new_name && other.name == new.name)?;
             Ok(current.with_member(*id, new.clone()))
         }
         MembershipChange::Remove(id) => {
@@ -345,7 +346,7 @@ fn changed_membership(
 }
 
 /// Checks that no other member has the same name or address, except a voter and its replacement.
-fn check_unused(
+fn check_no_conflict(
     current: &Membership,
     id: NodeId,
     replaced: Option<NodeId>,
@@ -358,6 +359,6 @@ fn check_unused(
             goal.is_some() && current.learners().get(&other) == goal.as_ref()
         }
     };
-    let user = current.members().find(|(other, theirs)| !may_share(*other) && is_same(theirs));
-    user.map_or(Ok(()), |(by, _)| Err(MembershipRefusal::InUse { by }))
+    let conflict = current.members().find(|(other, theirs)| !may_share(*other) && is_same(theirs));
+    conflict.map_or(Ok(()), |(by, _)| Err(MembershipRefusal::InUse { by }))
 }

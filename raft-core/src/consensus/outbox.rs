@@ -1,5 +1,5 @@
 //! The output of the consensus core that its caller has not taken yet: the next write, messages
-//! that may be sent, and votes that wait until they are synced.
+//! that are ready to send, and votes that wait until they are synced.
 //!
 //! Only votes wait here. Everything else that promises durability, such as an acknowledgement, is
 //! created only after the sync; see `Raft::handle_persisted`. A withheld vote belongs to the term
@@ -36,9 +36,9 @@ pub(crate) struct Outbox {
 #[derive(Debug)]
 struct OutstandingWrite {
     id: WriteId,
-    /// How far the log is durable once this write is synced. Lowered as soon as the log is
-    /// truncated (pitfall 33 in `docs/raft.md`): the sync of an old write proves nothing about new
-    /// entries at the same indexes.
+    /// How far the log is durable once this write is synced. The index is lowered as soon as the
+    /// log is truncated (pitfall 33 in `docs/raft.md`): the sync of an old write proves nothing
+    /// about new entries at the same indexes.
     durable_to: Index,
 }
 
@@ -81,9 +81,9 @@ impl Outbox {
         self.truncate_from = Some(self.truncate_from.map_or(first, |earlier| earlier.min(first)));
     }
 
-    /// A snapshot that ends at `at` replaced the whole log. So a truncation that was not written
-    /// yet is no longer needed, and the sync of an outstanding write proves nothing about entries
-    /// above `at`.
+    /// Records that a snapshot that ends at `at` has replaced the whole log. So a truncation that
+    /// was not written yet is no longer needed, and the sync of an outstanding write proves nothing
+    /// about entries above `at`.
     pub(crate) fn replace_log(&mut self, at: Index) {
         self.truncate_from = None;
         self.invalidate_from(at.next());
@@ -135,8 +135,9 @@ impl Outbox {
     }
 
     /// Collects everything decided since the last call into one write; `None` if there is nothing
-    /// to write. `installing` means that a snapshot is about to replace the log. The log on disk is
-    /// then left as it is; if the installation fails, the skipped entries are written afterwards.
+    /// to write. `installing` means that a snapshot is about to replace the log. In that case the
+    /// log on disk is left as it is; if the installation fails, the skipped entries are written
+    /// afterwards.
     pub(crate) fn take_write(&mut self, log: &mut Log, installing: bool) -> Option<Write> {
         let has_new_entries = !installing && log.written() < log.last().index;
         let cut = if installing { None } else { self.truncate_from.take() };

@@ -12,7 +12,7 @@
 //!   |                         |
 //!   |  the next entry to send is no longer in the log
 //!   v                         v
-//! Snapshot: one chunk in flight; done (or matched anyway) -> Probe
+//! Snapshot: one chunk in flight; back to Probe once the follower has all that the snapshot covers
 //! ```
 //!
 //! The rules: `matched < next`; `matched` never decreases within a term; at most one append is in
@@ -38,9 +38,9 @@ pub struct Progress {
     pub next: Index,
     /// How the leader replicates to the follower.
     pub state: ProgressState,
-    /// When the follower last answered, not counting appends and snapshot chunks whose answer took
-    /// an election timeout or longer. Before the first answer: when this leader began to send to
-    /// the follower.
+    /// When the follower last answered. An answer to an append or a snapshot chunk counts only if
+    /// it came within an election timeout. Until the first answer, this is the time at which this
+    /// leader began to send to the follower.
     pub contact: Time,
     /// Whether the follower has answered this leader. Reset when the transport reports that the
     /// follower's process has ended.
@@ -49,7 +49,7 @@ pub struct Progress {
     pub round: u64,
     /// The newest commit index that was sent to the follower.
     pub sent_commit: Index,
-    /// Whether a learner has caught up.
+    /// Tracks whether a learner has caught up.
     pub(crate) catch_up: CatchUp,
     /// Tells when appends and snapshot chunks count as lost.
     pub(crate) timer: LossTimer,
@@ -79,10 +79,10 @@ pub struct SnapshotTransfer {
     /// What has happened to the current chunk.
     pub stage: ChunkStage,
     /// How many times the current chunk was sent.
-    pub(crate) copies: u32,
-    /// The id of the first message that carried the current chunk. Answers to earlier messages are
-    /// late.
-    pub(crate) first_copy: u64,
+    pub(crate) attempts: u32,
+    /// The id of the first message that carried the current chunk. Answers to messages with a lower
+    /// id are outdated, so they do not decide which chunk is sent next.
+    pub(crate) first_send_id: u64,
 }
 
 /// The stages of a chunk.
@@ -159,14 +159,14 @@ impl Progress {
         }
     }
 
-    /// Whether the follower has answered no longer than `time` ago. The moment at which the leader
+    /// Whether the follower's last answer is less than `time` old. The moment at which the leader
     /// began to send to the follower counts as an answer.
     pub(crate) fn answered_within(&self, now: Time, time: Duration) -> bool {
         now < self.contact + time
     }
 
-    /// The follower holds everything up to `index` durably. Returns whether that was not known
-    /// before.
+    /// Records that the follower holds everything up to `index` durably. Returns whether that was
+    /// not known before.
     pub(crate) fn acknowledge(&mut self, index: Index) -> bool {
         let is_new = self.matched < index;
         self.matched = self.matched.max(index);
@@ -197,8 +197,8 @@ impl Progress {
         }
     }
 
-    /// Starts to search for the last position at which the logs match. The first probe tests
-    /// `next - 1`.
+    /// Starts to search for the last position at which the logs match. The first probe (an append
+    /// that tests for a match) tests the index `next - 1`.
     pub(crate) fn probe(&mut self, next: Index) {
         self.next = next.max(self.matched.next());
         self.state = ProgressState::Probe;
@@ -214,8 +214,8 @@ impl Progress {
             meta,
             offset: 0,
             stage: ChunkStage::Needed,
-            copies: 0,
-            first_copy: 0,
+            attempts: 0,
+            first_send_id: 0,
         });
     }
 
@@ -230,7 +230,7 @@ impl Progress {
 
     /// Asserts the rules at the top of this file.
     pub fn check(&self) {
-        assert!(self.matched < self.next, "matched {} next {}", self.matched, self.next);
+        assert!(self.matched < self.next, "matched {} >= next {}", self.matched, self.next);
         let inflight_max = match self.state {
             ProgressState::Probe => 1,
             ProgressState::Replicate => usize::MAX,

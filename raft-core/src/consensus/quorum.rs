@@ -53,10 +53,10 @@ pub fn vote_result(membership: &Membership, vote: impl Fn(NodeId) -> Option<bool
     let result_of = |voters: &BTreeSet<NodeId>| -> VoteResult {
         let needed = voters.len() / 2 + 1;
         let count = |wanted: Option<bool>| voters.iter().filter(|id| vote(**id) == wanted).count();
-        let (yes, open) = (count(Some(true)), count(None));
+        let (yes, undecided) = (count(Some(true)), count(None));
         if needed <= yes {
             VoteResult::Won
-        } else if needed <= yes + open {
+        } else if needed <= yes + undecided {
             VoteResult::Pending
         } else {
             VoteResult::Lost
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_voters_reaches_the_median() {
+    fn reached_is_the_median_for_any_number_of_voters() {
         for count in 1..=2 * FEW_VOTERS_MAX as u64 {
             let member = Member { name: String::new(), address: String::new() };
             let voters = Membership::of_voters((1..=count).map(|id| (NodeId(id), member.clone())));

@@ -52,16 +52,18 @@ pub(crate) struct Common {
     /// When this node last heard from the leader of this term. Until an election timeout has passed
     /// since then, this node does not help to replace that leader (thesis 4.2.3).
     pub(crate) leader_contact: Option<Time>,
-    /// The highest message id received from the leader of this term. A message with a lower id may
-    /// have been delayed for minutes, so it does not show that the leader is alive.
+    /// The highest message id received from the leader of this term. A message with a lower id
+    /// might have been delayed for minutes, so it does not show that the leader is alive.
     pub(crate) newest_from_leader: u64,
-    /// Set when another node reports that this node was removed: the log position of the committed
-    /// membership that excludes it. Ignored once our own log has a newer membership.
+    /// Set when another node reports that this node was removed: a committed log position at which
+    /// this node is not a member. The report is ignored once our own log has a newer membership.
     pub(crate) removed_at: Option<LogPosition>,
     /// Set if this node stopped leading during a leadership transfer: the transfer has failed if no
     /// new leader is known by this deadline.
     pub(crate) transfer_deadline: Option<Time>,
+    /// The id of the last request that this node sent.
     pub(crate) message_id: u64,
+    /// How many messages were dropped; see [`Status::dropped`].
     pub(crate) dropped: u64,
     tracing: bool,
 }
@@ -96,7 +98,7 @@ impl Raft {
             recovered.log_start,
             recovered.entries,
         );
-        log.trim_to_tail(config.retained_bytes_min);
+        log.discard_before_snapshot(config.retained_bytes_min);
         let mut common = Common {
             now,
             hard_state: recovered.hard_state,
@@ -142,16 +144,17 @@ impl Raft {
         }
     }
 
-    /// Takes the effects of the steps since the last call. All of them may be carried out
+    /// Takes the effects of the steps since the last call. It is safe to carry out all of them
     /// immediately; see [`Effects`].
     pub fn take_effects(&mut self) -> Effects {
         mem::take(self.complete_effects())
     }
 
-    /// Completes the effects, but leaves them in the core. The caller must empty all their fields
-    /// before the next step. In this way the lists keep their memory.
+    /// Like [`Raft::take_effects`], but leaves the effects in the core. The caller must empty all
+    /// their fields before the next step. This lets the lists reuse their allocations.
     pub(crate) fn complete_effects(&mut self) -> &mut Effects {
-        // Done here and not in each step, so that everything since the last call is sent together.
+        // Requests are created here and not in each step, so that everything since the last call is
+        // sent together.
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.start_read_round(&mut self.common);
@@ -233,8 +236,8 @@ impl Raft {
             ready,
             membership: log.membership().clone(),
             committed_membership: log.committed_membership().clone(),
-            // A new member receives old entries first, which may look as if it had been removed.
-            // Unlike a removed node, however, it keeps hearing from a leader.
+            // A new member receives old entries first, and their memberships can make it look
+            // removed. But unlike a removed node, a new member keeps hearing from a leader.
             removed: self.common.is_removed() && !self.has_recent_leader(),
             peers,
             dropped: *dropped,
@@ -386,7 +389,7 @@ impl Raft {
             Body::TimeoutNow { last } => self.handle_timeout_now(from, last),
             Body::ReadIndex => self.handle_read_index(from, id),
             Body::ReadIndexReply { index } => self.handle_read_index_reply(id, index),
-            // A refusal, or the answer to a request of an older term.
+            // Nothing to do: the pre-vote was refused, or was requested in an older term.
             Body::PreVoteReply { .. } => {}
             Body::PreVote { .. } => unreachable!("answered before the term check"),
         }
@@ -463,7 +466,7 @@ impl Raft {
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, why: &str) {
         let was = self.role_name();
         let common = &mut self.common;
-        assert!(common.hard_state.term <= term, "a term never goes back");
+        assert!(common.hard_state.term <= term, "the term must not decrease");
         if common.hard_state.term < term {
             common.set_hard_state(HardState { term, vote: None });
             common.leader_contact = None;
@@ -546,10 +549,10 @@ impl Common {
     /// its sync is dropped, because a newer election has begun.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let before = self.hard_state;
-        assert!(before.term <= hard_state.term, "a term never goes back");
+        assert!(before.term <= hard_state.term, "the term must not decrease");
         assert!(
             before.term < hard_state.term || before.vote.is_none() || before == hard_state,
-            "one vote per term"
+            "voted twice in a term"
         );
         if before.term < hard_state.term {
             self.newest_from_leader = 0;

@@ -22,9 +22,10 @@ impl Random {
     /// range is empty.
     pub(crate) fn between(&mut self, low: Duration, high: Duration) -> Duration {
         let width = high.saturating_sub(low).as_nanos();
-        let step = (u128::from(self.next()) * width) >> 64;
-        // At most `width`, which came from a Duration.
-        low + Duration::from_nanos(u64::try_from(step).unwrap_or(u64::MAX))
+        let offset_nanos = (u128::from(self.next()) * width) >> 64;
+        // `offset_nanos` is at most `width`, so it fits in a u64 unless the range exceeds 584
+        // years.
+        low + Duration::from_nanos(u64::try_from(offset_nanos).unwrap_or(u64::MAX))
     }
 }
 

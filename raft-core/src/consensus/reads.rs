@@ -31,6 +31,7 @@ pub(crate) struct LeaderReads {
     waiting: Vec<PendingRead>,
     /// Rounds that are not confirmed yet, oldest first.
     rounds: VecDeque<ReadRound>,
+    /// The number of reads in `waiting` and `rounds` together.
     count: usize,
 }
 
@@ -54,8 +55,8 @@ pub(crate) struct FollowerReads {
 
 #[derive(Debug)]
 struct ReadIndexRequest {
-    /// The message ids from the first attempt to the latest retry. An answer to any of them is
-    /// valid, because the reads were already waiting when the first attempt was sent.
+    /// The message ids from the first attempt to the latest retry. An answer to any of these
+    /// attempts is valid, because the reads were already waiting when the first attempt was sent.
     ids: RangeInclusive<u64>,
     sent_at: Time,
     reads: Vec<ReadId>,
@@ -218,7 +219,7 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's answer: our reads may be answered once this index is applied.
+    /// Handles the leader's answer: our reads can be answered once `index` is applied.
     pub(crate) fn handle_read_index_reply(&mut self, request: u64, index: Option<Index>) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
         // Only an answer to the current request counts: an older one may be out of date (pitfall

@@ -3,7 +3,8 @@
 //! chunks that can be resumed.
 //!
 //! The core never stores the bytes of a snapshot: chunks go from disk to network and from network
-//! to disk. A snapshot is used only once the log contains its *mark*, a record that names it.
+//! to disk. A snapshot is used only once the write-ahead log contains its *mark*, a record that
+//! names the snapshot.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub(crate) struct SnapshotState {
     receiving: Option<IncomingSnapshot>,
     /// Snapshots of our own state whose files are durable, and whose marks are being written to the
     /// log.
-    marking: Vec<(WriteId, SnapshotMeta)>,
+    unsynced_marks: Vec<(WriteId, SnapshotMeta)>,
     /// The position of our newest snapshot, if reading it for a follower has failed.
     unreadable: Option<LogPosition>,
     /// The snapshot from which the state machine is currently being restored.
@@ -47,8 +48,8 @@ struct IncomingSnapshot {
 
 #[derive(Debug)]
 struct UnsyncedChunk {
-    in_write: WriteId,
-    /// The node to answer, if the term is still the same.
+    write_id: WriteId,
+    /// The leader that sent the chunk. That node gets an answer only if our term is still `term`.
     leader: NodeId,
     term: Term,
     request: u64,
@@ -68,22 +69,22 @@ impl SnapshotState {
     pub(crate) fn new(restore: Option<&SnapshotMeta>) -> SnapshotState {
         SnapshotState {
             receiving: None,
-            marking: Vec::new(),
+            unsynced_marks: Vec::new(),
             unreadable: None,
             restoring: restore.map(|meta| meta.position),
             no_space_until: Time::default(),
         }
     }
 
-    /// Whether a snapshot is about to replace the log. Until it has, nothing is appended and no
-    /// election is started.
+    /// Whether a snapshot is about to replace the log. Until the log is replaced, nothing is
+    /// appended and no election is started.
     pub(crate) fn installing(&self) -> bool {
         self.receiving.as_ref().is_some_and(IncomingSnapshot::is_complete)
     }
 
     /// Our newest snapshot, including one whose mark is still being written.
     fn newest<'a>(&'a self, log: &'a Log) -> &'a SnapshotMeta {
-        self.marking.last().map_or(log.snapshot(), |(_, meta)| meta)
+        self.unsynced_marks.last().map_or(log.snapshot(), |(_, meta)| meta)
     }
 
     /// Whether a snapshot is replacing the contents of the state machine. Nothing is applied
@@ -103,28 +104,28 @@ impl SnapshotTransfer {
     /// Marks the current chunk to be sent again, and resets its retry count.
     pub(crate) fn restart_chunk(&mut self) {
         self.stage = ChunkStage::Needed;
-        self.copies = 0;
+        self.attempts = 0;
     }
 
     fn record_sent(&mut self, id: u64, now: Time) {
         self.stage = ChunkStage::Sent { at: now };
-        if self.copies == 0 {
-            self.first_copy = id;
+        if self.attempts == 0 {
+            self.first_send_id = id;
         }
-        self.copies += 1;
+        self.attempts += 1;
     }
 }
 
 impl Progress {
     /// Sends a chunk again if it was not answered in time (pitfall 41 in `docs/raft.md`). The delay
-    /// between retries grows, because the follower's disk may hang. A silent follower gets no
-    /// retries until it answers a heartbeat; see [`Progress::record_heartbeat_reply`].
+    /// between retries grows, because the follower's disk might be hanging. A silent follower gets
+    /// no retries until it answers a heartbeat; see [`Progress::record_heartbeat_reply`].
     pub(crate) fn retry_snapshot(&mut self, now: Time, timeout_min: Duration) {
         let answers = self.answered_within(now, timeout_min);
         if let ProgressState::Snapshot(sending) = &mut self.state
             && let ChunkStage::Sent { at } = sending.stage
             && answers
-            && at + self.timer.timeout(timeout_min) * (1 << sending.copies.min(3)) / 2 <= now
+            && at + self.timer.timeout(timeout_min) * (1 << sending.attempts.min(3)) / 2 <= now
         {
             sending.stage = ChunkStage::Needed;
         }
@@ -172,13 +173,14 @@ impl Raft {
     fn is_sending_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.progress.values().any(|progress| {
-            matches!(progress.state, ProgressState::Snapshot(_)) && progress.in_touch(&self.common)
+            matches!(progress.state, ProgressState::Snapshot(_))
+                && progress.is_responsive(&self.common)
         })
     }
 
-    /// Position and membership for a new snapshot, whether it is due or not. `None` when there is
-    /// nothing new, or when the applied entries are not durable here yet: after a crash there would
-    /// be a gap between the log and such a snapshot.
+    /// Position and membership for a new snapshot, whether it is due or not. `None` if nothing was
+    /// applied since the last snapshot. Also `None` while the applied entries are not durable here:
+    /// a crash would then leave a gap between the log and the snapshot.
     pub fn snapshot_point(&self) -> Option<(LogPosition, Membership)> {
         let Common { log, snapshots, .. } = &self.common;
         let at = log.applied();
@@ -205,7 +207,7 @@ impl Raft {
             return self.common.note(|_| format!("own snapshot {at} is outdated -> ignored"));
         }
         let write = out.write_snapshot(SnapshotWrite::RecordInLog(meta.clone()));
-        snapshots.marking.push((write, meta));
+        snapshots.unsynced_marks.push((write, meta));
         self.common.note(|_| format!("own snapshot {at} is durable -> write its mark"));
     }
 
@@ -213,10 +215,10 @@ impl Raft {
     pub(crate) fn handle_snapshot_persisted(&mut self) {
         let common = &mut self.common;
         let persisted = common.out.persisted();
-        while let Some((write, _)) = common.snapshots.marking.first()
+        while let Some((write, _)) = common.snapshots.unsynced_marks.first()
             && *write <= persisted
         {
-            let (_, meta) = common.snapshots.marking.remove(0);
+            let (_, meta) = common.snapshots.unsynced_marks.remove(0);
             let at = meta.position;
             if common.log.snapshot().position.index < at.index {
                 let Config { retained_bytes_min: min, retained_bytes_max: max, .. } = common.config;
@@ -234,7 +236,7 @@ impl Raft {
             }
         }
         let Some(receiving) = &mut common.snapshots.receiving else { return };
-        let Some(chunk) = receiving.unsynced.take_if(|chunk| chunk.in_write <= persisted) else {
+        let Some(chunk) = receiving.unsynced.take_if(|chunk| chunk.write_id <= persisted) else {
             return;
         };
         if receiving.is_complete() {
@@ -253,12 +255,12 @@ impl Raft {
         let at = meta.position;
         common.log.install(meta.clone());
         common.out.replace_log(at.index);
-        common.snapshots.marking.clear();
+        common.snapshots.unsynced_marks.clear();
         common.snapshots.restoring = Some(at);
         common.out.effects.restore = Some(meta);
         common.note_important(|_| format!("installed snapshot {at}"));
         if let Role::Follower(follower) = &mut self.role {
-            follower.verified = follower.verified.max(at.index);
+            follower.matching_to = follower.matching_to.max(at.index);
         }
         self.common.answer_chunk(last_chunk, at, None);
     }
@@ -332,7 +334,7 @@ impl Raft {
         if at.index <= common.log.committed() || common.log.holds(at) {
             // Our log already covers the snapshot, and keeps the entries above it (pitfall 39).
             common.snapshots.receiving = None;
-            follower.verified = follower.verified.max(at.index);
+            follower.matching_to = follower.matching_to.max(at.index);
             common.log.commit(at.index);
             common.note(|c| {
                 format!("snapshot {at} from {from}, last {} -> already in the log", c.last())
@@ -340,7 +342,8 @@ impl Raft {
             if at.index <= common.log.durable() && common.out.hard_state_durable() {
                 common.reply(from, request, answer(None));
             }
-            // Otherwise the answer to a later heartbeat reports that the entries are durable.
+            // If we did not reply here, our answer to a later heartbeat reports the entries once
+            // they are durable.
             return;
         }
         let receiving = match &mut common.snapshots.receiving {
@@ -364,10 +367,10 @@ impl Raft {
             return common.reply(from, request, answer(Some(next)));
         }
         receiving.next_offset = end;
-        let in_write =
+        let write_id =
             common.out.write_snapshot(SnapshotWrite::Chunk { meta: meta.clone(), offset, data });
         let term = common.hard_state.term;
-        receiving.unsynced = Some(UnsyncedChunk { in_write, leader: from, term, request });
+        receiving.unsynced = Some(UnsyncedChunk { write_id, leader: from, term, request });
         if receiving.is_complete() {
             common.out.write_snapshot(SnapshotWrite::Install(meta));
             return common.note(|_| format!("snapshot {at} from {from} is complete -> install"));
@@ -438,7 +441,7 @@ impl Raft {
                     && sending.meta.position == position
                     && next < sending.meta.body_bytes
                     && matches!(sending.stage, ChunkStage::Sent { .. })
-                    && sending.first_copy <= id
+                    && sending.first_send_id <= id
                 {
                     sending.continue_at(next);
                 }

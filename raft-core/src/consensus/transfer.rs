@@ -28,7 +28,7 @@ impl Raft {
     }
 
     /// Starts to transfer leadership to the voter `to`, or to the most up-to-date voter if `to` is
-    /// `None`.
+    /// `None`. For `requested`, see [`Transfer::requested`].
     pub(crate) fn transfer(
         &mut self,
         to: Option<NodeId>,
@@ -41,9 +41,9 @@ impl Raft {
             return Err(TransferFailure::InProgress);
         }
         let membership = common.membership();
-        // The most up-to-date voter; if there are several, the one heard from last. Voters that are
-        // restoring their state from a snapshot (`applied` is 0) rank last, because they could not
-        // serve yet.
+        // Choose the most up-to-date voter; if there are several, the one heard from most recently.
+        // Voters that are restoring their state from a snapshot (`applied` is 0) rank last, because
+        // they could not serve yet.
         let best = leader
             .progress
             .iter()
@@ -63,8 +63,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Tells the target to start an election, once it holds our whole log. Repeated with every
-    /// heartbeat, because the message may be lost.
+    /// Tells the target to start an election, once it holds our whole log. This is repeated with
+    /// every heartbeat, because the message might be lost.
     pub(crate) fn continue_transfer(&mut self) {
         let Raft { common, role: Role::Leader(leader) } = self else { return };
         let Some(Transfer { to, .. }) = leader.transfer else { return };
@@ -92,7 +92,7 @@ impl Raft {
             .note_important(|_| format!("{} has not taken over -> continue to lead", transfer.to));
     }
 
-    /// The leader asks us to start an election at once, without a pre-vote.
+    /// Handles the leader's request to start an election at once, without a pre-vote.
     pub(crate) fn handle_timeout_now(&mut self, from: NodeId, last: LogPosition) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
         // Ignore the message unless our log ends with exactly the entry `last`. A delayed message

@@ -3,12 +3,12 @@
 //!
 //! There are two reasons to hold requests back:
 //!
-//! - **A batch is on its way** to a majority. New requests would have to wait in the core anyway.
+//! - **A batch is in flight** to a majority. New requests would have to wait in the core anyway.
 //! - **A batch was just answered.** Clients that wait for each answer (a closed loop) are about to
 //!   send their next requests. If the queued requests formed a batch at once, these clients would
 //!   miss it. The two groups of clients would then take turns forever, in smaller batches. So the
-//!   next batch waits until as many new requests have arrived as were answered. This wait would
-//!   only delay clients that send without waiting for answers (an open loop). So if the expected
+//!   next batch waits until as many new requests have arrived as were answered. Clients that send
+//!   without waiting for answers (an open loop) gain nothing from this wait. So if the expected
 //!   requests do not arrive, the wait is skipped more and more often.
 //!
 //! Both waits are measured in *rounds*: a round begins when a batch is admitted (taken by a pass),
@@ -19,16 +19,16 @@ use std::time::Duration;
 
 use crate::types::Time;
 
-/// While a batch is on its way, new requests wait for at most twice the usual round time, clamped
-/// to this range. Larger bounds would delay requests needlessly when the majority is slow or
-/// distant. Smaller bounds would shrink the batches whenever a round takes longer than the bound.
+/// While a batch is in flight, new requests wait for at most twice the usual round time, clamped to
+/// this range. Larger bounds would delay requests needlessly when the majority is slow or distant.
+/// Smaller bounds would shrink the batches whenever a round takes longer than the bound.
 const IN_FLIGHT_WAIT_MIN: Duration = Duration::from_millis(1);
 const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// How long to wait at most for the clients that were just answered to send their next requests. If
-/// the usual round time is longer, that is the limit instead. With a larger value, queued requests
-/// wait longer for clients that have gone away. With a smaller value, a quarter of the clients miss
-/// the batch when the processor is busy sending answers.
+/// the usual round time is longer than this, the round time is the limit instead. With a larger
+/// value, queued requests wait longer for clients that have gone away. With a smaller value, a
+/// quarter of the clients miss the batch when the processor is busy sending answers.
 const CLIENT_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// A wait fails if too few of the answered clients send another request. After this many failed
@@ -49,7 +49,7 @@ pub(crate) struct BatchWait {
 pub(crate) struct BatchWindow {
     /// When the newest batch was admitted.
     admitted_at: Time,
-    /// How long a round takes, smoothed.
+    /// The usual round time: a moving average of how long rounds take.
     round: Duration,
     expected: Option<ExpectedClients>,
     /// How many waits in a row have failed, and how many of the next rounds are not followed by a
@@ -68,10 +68,10 @@ struct ExpectedClients {
 }
 
 impl BatchWindow {
-    /// What the next batch must wait for, or `None` if requests are admitted at once. `under_way`
-    /// says whether a batch is on its way to a majority.
-    pub(crate) fn wait(&self, now: Time, under_way: bool) -> Option<BatchWait> {
-        if under_way {
+    /// What the next batch must wait for, or `None` if requests are admitted at once.
+    /// `is_in_flight` says whether a batch is being replicated to a majority.
+    pub(crate) fn wait(&self, now: Time, is_in_flight: bool) -> Option<BatchWait> {
+        if is_in_flight {
             let limit = (self.round * 2).clamp(IN_FLIGHT_WAIT_MIN, IN_FLIGHT_WAIT_MAX);
             let until = self.admitted_at + limit;
             return (now < until).then_some(BatchWait { enough: usize::MAX, until });
@@ -83,8 +83,8 @@ impl BatchWindow {
 
     /// Records that `count` requests were admitted. The preceding wait counts as a success if at
     /// least three quarters of the answered clients have sent another request. A threshold of one
-    /// half would be too low: an open loop reaches it too, because every round brings as many
-    /// requests as the previous one.
+    /// half would be too low: clients in an open loop reach one half too, because they send the
+    /// same number of requests in every round.
     pub(crate) fn record_admitted(&mut self, now: Time, count: usize) {
         if count == 0 {
             return;
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_on_its_way_is_waited_for_at_most_two_rounds() {
+    fn the_wait_for_a_batch_in_flight_lasts_at_most_two_rounds() {
         let mut window = BatchWindow::default();
         let until_after = |window: &mut BatchWindow, round: u64| {
             for number in 1..=50 {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn answered_clients_are_waited_for_at_most_two_rounds() {
+    fn the_wait_for_answered_clients_lasts_at_most_two_rounds() {
         let mut window = BatchWindow::default();
         window.record_admitted(at(5000), 30);
         window.record_answered(at(5400), 30, 4);
@@ -175,12 +175,12 @@ mod tests {
         assert_eq!(window.wait(at(5400), false), None);
     }
 
-    /// Runs 1000 rounds of 400 us. After each round, `back` of the 20 answered clients send another
-    /// request. Returns how many rounds are followed by a wait.
-    fn waits(back: usize) -> usize {
+    /// Runs 1000 rounds of 400 us. After each round, `returning` of the 20 answered clients send
+    /// another request. Returns how many rounds are followed by a wait.
+    fn waits(returning: usize) -> usize {
         let mut window = BatchWindow::default();
         let waits = (1..=1000).filter(|round| {
-            window.record_admitted(at(1000 * round), 20 + back);
+            window.record_admitted(at(1000 * round), 20 + returning);
             window.record_answered(at(1000 * round + 400), 20, 20);
             window.wait(at(1000 * round + 400), false).is_some()
         });

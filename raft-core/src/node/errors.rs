@@ -31,8 +31,8 @@ pub enum OpenError {
     /// The directory belongs to a cluster of several nodes, but was opened as a single node,
     /// without a transport.
     NotAlone(Membership),
-    /// A new node has neither formed nor joined a cluster in time; the text says why. It may be
-    /// started again with the same directory.
+    /// A new node has neither formed nor joined a cluster in time; the text says why. The node can
+    /// be started again with the same directory.
     NoCluster(String),
     /// The settings are invalid; the text says why.
     Config(String),
@@ -52,9 +52,9 @@ pub enum SubmitError {
     /// The command was not applied, because it could not be encoded, or its encoding could not be
     /// decoded again.
     Invalid(Malformed),
-    /// The command may have been applied, or may be applied later; the text says why this node
-    /// cannot know. If it is submitted again, it may be applied twice. To make that harmless, give
-    /// each command an id, and let the state remember the ids that it has applied.
+    /// The command might have been applied, or might be applied later; the text says why this node
+    /// cannot know. If the command is submitted again, it might be applied twice. To make that
+    /// harmless, give each command an id, and let the state remember the ids that it has applied.
     Unknown(String),
 }
 
@@ -65,7 +65,7 @@ pub enum RemoveError {
     /// The leader refused, for example because too few of the remaining voters are reachable. The
     /// text says why.
     Refused(String),
-    /// No leader has confirmed the removal in time. It may still happen.
+    /// No leader has confirmed the removal in time. The member might still be removed.
     Unknown(String),
 }
 

@@ -40,16 +40,17 @@ pub enum NodeEvent {
     Restored(LogPosition),
     /// A snapshot of this node's state is durable.
     SnapshotTaken(LogPosition),
-    /// A snapshot of this node's state could not be written; it is tried again later.
+    /// A snapshot of this node's state could not be written; the node tries again later.
     SnapshotFailed(String),
     /// Whether the disk has room. When it is full (`false`), proposals are refused.
     DiskHasRoom(bool),
-    /// A sync took longer than [`NodeOptions::slow_sync`](super::NodeOptions::slow_sync).
+    /// A sync took longer than
+    /// [`NodeOptions::slow_sync_threshold`](super::NodeOptions::slow_sync_threshold).
     SlowSync(Duration),
     /// The node has failed: it no longer votes, acknowledges or answers. The process should end.
     Failed(NodeFailure),
-    /// The node was stopped, and everything that it accepted is synced, unless its disk was full or
-    /// did not respond.
+    /// The node was stopped, and everything that it had accepted is synced (unless the disk was
+    /// full or did not respond).
     Stopped,
 }
 
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_listener_loses_the_oldest_and_knows_how_many() {
+    fn a_slow_listener_loses_the_oldest_events_and_can_count_them() {
         let listeners = Listeners::new();
         let slow = listeners.listen();
         for event in 0..QUEUED_MAX + 3 {

@@ -1,4 +1,5 @@
-//! Makes a fresh data directory part of a cluster. `bootstrap` decides which cluster.
+//! Makes a fresh data directory (one that belongs to no cluster yet) part of a cluster. The module
+//! `bootstrap` decides which cluster.
 
 use std::sync::Arc;
 
@@ -33,8 +34,8 @@ pub fn store_decision(
 ///
 /// The node ids in `membership` must be the random ids stored in the members' data directories.
 /// With fixed ids, a node that has lost its disk would vote again under its old id, and
-/// acknowledged writes could be lost. [`Node::open_member`](super::Node::open_member) takes care of
-/// this.
+/// acknowledged writes could be lost. [`Node::open_member`](super::Node::open_member) uses the
+/// right ids by itself.
 ///
 /// # Errors
 /// When the node of this directory is not in the membership, or belongs to a cluster already.
@@ -53,7 +54,7 @@ pub fn form(
 
 /// Makes a fresh data directory part of an existing cluster, with an empty log: writes the cluster
 /// id into a new log, and then into the directory's `META` file. The node gets everything else from
-/// the leader. Until it has received the membership, it may vote but not campaign.
+/// the leader. Until the node has received the membership, it can vote but cannot campaign.
 ///
 /// # Errors
 /// When the directory belongs to a cluster already.

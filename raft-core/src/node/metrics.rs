@@ -24,7 +24,7 @@ macro_rules! counters {
         pub struct NodeMetrics {
             $($(#[$doc])* pub $name: u64,)*
             /// A histogram of sync times, with one count per bucket: see [`SYNC_BUCKETS_MICROS`].
-            /// Not cumulative.
+            /// Unlike in Prometheus, a bucket does not include the counts of the lower buckets.
             pub sync_buckets: [u64; SYNC_BUCKETS_MICROS.len() + 1],
         }
 
@@ -85,7 +85,8 @@ counters! {
     syncs,
     /// Time spent in these syncs, in microseconds.
     sync_micros,
-    /// Syncs that took longer than [`NodeOptions::slow_sync`](super::NodeOptions::slow_sync).
+    /// Syncs that took longer than
+    /// [`NodeOptions::slow_sync_threshold`](super::NodeOptions::slow_sync_threshold).
     slow_syncs,
     /// Write requests from the consensus core that have been synced. A batch may contain several.
     writes,

@@ -18,7 +18,7 @@
 //! thread is in a pass, the raft thread handles the event afterwards. A pass sends entries to the
 //! followers before the local log is written, because replication takes longer than the local
 //! write. The same thread then *writes and syncs* the log if it is allowed to block on the disk
-//! ([`Handle::receive_and_sync`]). Otherwise it *wakes* the WAL thread, as the last thing it does.
+//! ([`Handle::receive_and_sync`]). Otherwise that thread's last action is to *wake* the WAL thread.
 //! A thread never wakes another while it holds a lock that the other needs.
 //!
 //! This module makes no Raft decisions, and every queue is bounded. If a thread fails or a pass
@@ -69,8 +69,8 @@ pub use status::NodeStatus;
 pub use submission::{Stage, Submission};
 pub use ticket::Ticket;
 
-/// Takes a lock, even if a thread panicked while it held it: the node holds no lock across a
-/// call that could leave its contents half changed.
+/// Takes a lock, even if a thread panicked while holding the lock. This is safe because no lock is
+/// held across a call that could leave the protected data half changed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,14 +12,14 @@ use crate::types::NodeId;
 /// The settings of a node. [`NodeOptions::default`] is safe, and right for most programs.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// The core's settings: timeouts, sizes, when to take snapshots. Leave `id` at 0: a node has the
-    /// random id of its directory, and a different id is rejected. `seed` is mixed with new random
-    /// bits at each start.
+    /// The settings of the consensus core: timeouts, sizes, when to take snapshots. Leave `id` at
+    /// 0: a node uses the random id stored in its data directory, and rejects any other id. `seed`
+    /// is mixed with new random bits at each start.
     pub config: Config,
     /// The log's settings. `seed` is mixed with new random bits at each start.
     pub storage: StorageOptions,
     /// How long [`submit`](super::Handle::submit) and [`read`](super::Handle::read) keep trying
-    /// before they give up. Default 10 s. With a shorter timeout, requests may fail during an
+    /// before they give up. Default 10 s. With a shorter timeout, requests might fail during an
     /// election. With a longer timeout, callers wait longer while there is no majority.
     pub request_timeout: Duration,
     /// How many messages, proposals and reads may be queued for the node to process.
@@ -29,12 +29,13 @@ pub struct NodeOptions {
     /// uses more memory while no majority answers.
     pub waiting_max: usize,
     /// A sync slower than this is logged and counted. Default 100 ms.
-    pub slow_sync: Duration,
+    pub slow_sync_threshold: Duration,
     /// Lets a thread that proposes or reads run the node's event loop itself, instead of waking
     /// another thread. The thread does so only if no other request is waiting. Default `false`.
     /// Enabling it makes a single client faster. But the state machine, and other clients'
     /// callbacks and wakers, then run within [`propose`](super::Handle::propose) and
-    /// [`read`](super::Handle::read): the caller deadlocks if it holds a lock that this code needs.
+    /// [`read`](super::Handle::read): the caller deadlocks if it holds a lock that any of them
+    /// needs.
     pub step_on_caller: bool,
 }
 
@@ -46,14 +47,14 @@ impl Default for NodeOptions {
             request_timeout: Duration::from_secs(10),
             inbox: InboxLimits::default(),
             waiting_max: 131_072,
-            slow_sync: Duration::from_millis(100),
+            slow_sync_threshold: Duration::from_millis(100),
             step_on_caller: false,
         }
     }
 }
 
 impl NodeOptions {
-    /// Refuses settings with which the node `id` could not work.
+    /// Returns an error for settings with which the node `id` could not work.
     pub(super) fn check(&self, id: NodeId) -> Result<(), OpenError> {
         let refuse = |why: &str| Err(OpenError::Config(why.to_owned()));
         if ![NodeId(0), id].contains(&self.config.id) {

@@ -1,5 +1,5 @@
 //! Makes a new cluster of one node from the data directory of a stopped node. This is for a cluster
-//! that has permanently lost its majority, so that it can no longer decide which entries are
+//! that has permanently lost its majority, and therefore can no longer decide which entries are
 //! committed.
 //!
 //! The new node has everything that the old one had, even entries that were never committed. It
@@ -30,7 +30,8 @@ use crate::storage::{Storage, StorageOptions};
 use crate::types::{ClusterId, LogPosition, Payload, Term};
 use crate::write::Recovered;
 
-/// The data directory of a stopped node, which is locked and never changed.
+/// The data directory of a stopped node. The directory stays locked while this value exists, and is
+/// never changed.
 pub struct StoppedNode {
     disk: Arc<dyn Disk>,
     meta: Meta,
@@ -58,7 +59,7 @@ pub struct LogSummary {
 /// Why a directory cannot be recovered. Nothing was changed.
 #[derive(Clone, Debug)]
 pub enum RecoverError {
-    /// The directory cannot be read; the text says what to do.
+    /// The directory cannot be read. The error message says what to do.
     Storage(StorageError),
     /// The directory has no data to recover: it contains no node, or its node never belonged to a
     /// cluster, or never received anything from its cluster.
@@ -105,8 +106,8 @@ impl StoppedNode {
             }
             state.restore(Restore::End)?;
         }
-        let covered = snapshot.unwrap_or(LogPosition::ORIGIN).index;
-        for entry in recovered.entries.iter().filter(|entry| covered < entry.index()) {
+        let snapshot_index = snapshot.unwrap_or(LogPosition::ORIGIN).index;
+        for entry in recovered.entries.iter().filter(|entry| snapshot_index < entry.index()) {
             if let Payload::Command(command) = &entry.payload {
                 state.apply(entry.position, command);
             }
@@ -145,43 +146,47 @@ pub fn create_recovered<S: StateMachine>(
     let cluster = ClusterId(random_bits());
     let new = Meta { cluster: Some(cluster), ..Meta::create(&old.meta.name, random_bits()) };
     let name = new.name.clone();
-    // A node that was removed from its cluster has no address in the membership. The placeholder is
-    // harmless: the only member of a cluster records its address when it starts.
-    let known = log.membership.member(old.meta.node_id);
-    let address = known.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
-    let alone = Membership::of_voters([(new.node_id, Member { name, address })]);
+    // A node that was removed from its cluster has no address in the membership. The placeholder
+    // `localhost` is harmless: the only member of a cluster records its real address when it
+    // starts.
+    let old_member = log.membership.member(old.meta.node_id);
+    let address =
+        old_member.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
+    let sole_membership = Membership::of_voters([(new.node_id, Member { name, address })]);
 
     let pieces = state.snapshot();
     check_state(state)?;
-    write_state(disk, &new, (log.last, log.term), &alone, pieces, options)?;
+    write_snapshot_and_log(disk, &new, (log.last, log.term), &sole_membership, pieces, options)?;
     new.store(&**disk)?;
     Ok(new)
 }
 
-/// Makes a fresh data directory the only member of a new cluster that begins with this state. The
-/// log begins after the entry `last`. If the process dies before this function has finished, the
-/// directory is still fresh.
+/// Creates a new cluster that begins with this state. The node of the fresh (never used) directory
+/// `dir` must be the only member in `sole_membership`. The log begins after the entry `last`. If
+/// the process dies before this function has finished, the directory is still fresh.
 ///
 /// # Errors
 ///
 /// When the node of this directory is not the only member, or belongs to a cluster already.
 pub fn form_with_state<S: StateMachine>(
     dir: &mut DataDir,
-    alone: &Membership,
+    sole_membership: &Membership,
     last: LogPosition,
     state: &S,
     options: &StorageOptions,
 ) -> Result<ClusterId, OpenError> {
-    check_can_form(dir, alone, options)?;
-    if alone.members().len() != 1 {
-        return Err(OpenError::Config(format!("{alone} contains members other than this node")));
+    check_can_form(dir, sole_membership, options)?;
+    if sole_membership.members().len() != 1 {
+        return Err(OpenError::Config(format!(
+            "{sole_membership} contains members other than this node"
+        )));
     }
     let meta = dir.meta().clone();
-    let cluster = cluster_id_of(alone);
+    let cluster = cluster_id_of(sole_membership);
     let meta = Meta { cluster: Some(cluster), ..meta };
     let pieces = state.snapshot();
     check_state(state).map_err(|why| OpenError::Failed(NodeFailure::State(why.to_string())))?;
-    write_state(dir.disk(), &meta, (last, last.term), alone, pieces, options)?;
+    write_snapshot_and_log(dir.disk(), &meta, (last, last.term), sole_membership, pieces, options)?;
     dir.form(cluster)?;
     Ok(cluster)
 }
@@ -192,8 +197,10 @@ fn check_state(state: &impl StateMachine) -> Result<(), Malformed> {
     state.failure().map_or(Ok(()), |why| Err(why.clone()))
 }
 
-/// Writes a snapshot of these pieces, and a log that continues after it.
-fn write_state(
+/// Writes a snapshot from `pieces` (the blocks of the saved state), and a log that continues after
+/// the snapshot. `last` is the last entry that the snapshot covers, and `term` is the term in which
+/// the node starts.
+fn write_snapshot_and_log(
     disk: &Arc<dyn Disk>,
     meta: &Meta,
     (last, term): (LogPosition, Term),
@@ -201,7 +208,7 @@ fn write_state(
     mut pieces: Box<dyn SnapshotSource>,
     options: &StorageOptions,
 ) -> Result<(), StorageError> {
-    let cluster = meta.cluster.expect("the caller has set the cluster id");
+    let cluster = meta.cluster.expect("the caller must set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
     let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.writer(last, membership)?;
     while let Some(piece) = pieces.next_piece() {

@@ -1,7 +1,7 @@
 //! Keeps the replies of the state machine until the end of a pass (one round of processing the
-//! node's waiting events). `Replica` alone returns replies only for commands proposed on this node.
-//! But a command submitted at a follower is proposed on the leader, and must still be answered with
-//! the reply of the follower's own state machine.
+//! node's waiting events). Without this wrapper, `Replica` would return replies only for commands
+//! proposed on this node. But a command submitted at a follower is proposed on the leader, and must
+//! still be answered with the reply of the follower's own state machine.
 
 use std::cell::RefCell;
 
@@ -29,7 +29,7 @@ impl<S: StateMachine> KeepReplies<S> {
         &self.inner
     }
 
-    /// The replies since the last call.
+    /// Takes the replies that were stored since the last call.
     pub(crate) fn take_replies(&self) -> Replies<S::Reply> {
         Replies(self.replies.take())
     }
@@ -60,11 +60,11 @@ impl<S: StateMachine> StateMachine for KeepReplies<S> {
 
 impl<R> Replies<R> {
     /// Adds the stored reply to the outcome of a proposal.
-    pub(crate) fn complete(&mut self, outcome: Outcome<()>) -> Outcome<R> {
+    pub(crate) fn attach_reply(&mut self, outcome: Outcome<()>) -> Outcome<R> {
         match outcome {
             Outcome::Applied { at, reply: () } => {
-                let found = self.0.binary_search_by_key(&at, |(at, _)| *at).ok();
-                match found.and_then(|found| self.0[found].1.take()) {
+                let slot = self.0.binary_search_by_key(&at, |(at, _)| *at).ok();
+                match slot.and_then(|slot| self.0[slot].1.take()) {
                     Some(reply) => Outcome::Applied { at, reply },
                     None => Outcome::Unknown(UnknownCause::Failed),
                 }
@@ -76,7 +76,7 @@ impl<R> Replies<R> {
     }
 
     /// The replies that no proposal has taken.
-    pub(crate) fn rest(self) -> impl Iterator<Item = (LogPosition, R)> {
+    pub(crate) fn into_unclaimed(self) -> impl Iterator<Item = (LogPosition, R)> {
         self.0.into_iter().filter_map(|(at, reply)| Some((at, reply?)))
     }
 }

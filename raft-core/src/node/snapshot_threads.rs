@@ -63,16 +63,16 @@ fn write_file(
             return Ok(None);
         }
     }
-    // Drop the job early: it holds a frozen view of the state, and while that view exists, the
-    // state machine may have to copy whatever it changes.
+    // Drop the job early: it shares data with the live state, and as long as it does, the state
+    // machine might have to copy whatever it changes.
     drop(job);
-    let mut sealed = writer.seal()?;
-    while sealed.check_piece()? {
+    let mut sealed_file = writer.seal()?;
+    while sealed_file.check_piece()? {
         if !throttle.rest_unless_stopping() {
             return Ok(None);
         }
     }
-    sealed.publish().map(Some)
+    sealed_file.publish().map(Some)
 }
 
 /// Reads from a snapshot file.

@@ -10,14 +10,15 @@ use crate::types::{NodeId, Time};
 /// answers of that pass, so a client that has its answer sees a status that reflects its request.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
-    /// The core: role, term, leader, positions in the log, membership, peers.
+    /// The status of the consensus core: role, term, leader, positions in the log, membership,
+    /// peers.
     pub core: Status,
     /// Whether the state machine is being restored from a snapshot, so that there is no state to
     /// read.
     pub restoring: bool,
     /// Whether the disk has room. If not, proposals are refused, and reads still work.
     pub disk_has_room: bool,
-    /// Proposals without an outcome yet.
+    /// The number of proposals that have no outcome yet.
     pub proposals_pending: usize,
     /// Why the node has failed, if it has.
     pub failed: Option<NodeFailure>,
@@ -32,14 +33,14 @@ impl NodeStatus {
             core: replica.raft().status(),
             restoring: replica.is_restoring(),
             disk_has_room: replica.has_room(),
-            proposals_pending: replica.pending().0,
+            proposals_pending: replica.pending_counts().0,
             failed: None,
             stopped: false,
         }
     }
 
-    /// Whether this node leads, as far as it knows.
-    pub fn leads(&self) -> bool {
+    /// Whether this node is the leader, as far as it knows.
+    pub fn is_leader(&self) -> bool {
         self.core.role == RoleName::Leader
     }
 

@@ -1,7 +1,7 @@
 //! The step loop. One run of it is called a *pass*: it takes the waiting events, steps the replica,
 //! and hands out the resulting work. Only the thread that holds the `StepPermit` may run a pass.
-//! The thread that delivers an event runs the pass itself if the permit is free; otherwise the raft
-//! thread runs a pass afterwards.
+//! The thread that delivers an event runs the pass itself if the permit is free. Otherwise the
+//! node's own *raft thread* runs a pass afterwards.
 //!
 //! Waking a thread takes longer than most passes. So a thread that has read a message from its
 //! socket, or has synced the log, does not wake another thread to handle that event, but runs the
@@ -10,11 +10,11 @@
 //!
 //! Snapshot threads leave their passes to the raft thread ([`Inbox::hand_off`]), so that no other
 //! thread ever has to wait for a snapshot thread. Callers of the library also leave their passes to
-//! the raft thread, because they may hold locks that a pass takes. With
+//! the raft thread, because they might hold locks that a pass takes. With
 //! [`NodeOptions::step_on_caller`] the program promises that its callers hold no such locks: then a
 //! caller whose request is the only one waiting runs the pass itself. If several requests are
-//! waiting, the pass is still left to the raft thread, so that the caller can submit more in the
-//! meantime.
+//! waiting, the pass is still left to the raft thread, so that the caller can submit more requests
+//! in the meantime.
 //!
 //! [`Inbox::hand_off`]: super::inbox::Inbox::hand_off
 //! [`NodeOptions::step_on_caller`]: super::NodeOptions::step_on_caller
@@ -35,7 +35,8 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>, mut permit: StepPermi
     while !shared.step(permit).is_last {
         permit = shared.inbox.wait_for_permit();
     }
-    // No other thread gets a permit any more. If a pass has panicked there is no stepper left.
+    // No other thread gets a permit any more. If a pass has panicked, the stepper was dropped
+    // already, so there is nothing left to end.
     let stepper = lock(&shared.stepper).take();
     if let Some(stepper) = stepper {
         stepper.end();
@@ -62,8 +63,8 @@ impl<S: StateMachine> NodeShared<S> {
             if !self.pass(permit).has_writes {
                 return;
             }
-            // If another thread holds the writer, its batch may not include our writes, so wake the
-            // WAL thread to write them next.
+            // If another thread holds the writer, its batch might not include our writes, so wake
+            // the WAL thread to write them next.
             let writer = self.wal_writer.try_lock().ok();
             let Some(mut writer) =
                 writer.filter(|it| it.as_ref().is_none_or(WalWriter::syncs_quickly))
@@ -80,11 +81,12 @@ impl<S: StateMachine> NodeShared<S> {
     fn pass(&self, permit: StepPermit) -> PassResult {
         // This never blocks: only the thread with the permit locks the stepper.
         let mut stepper = lock(&self.stepper);
-        let passed = stepper.as_mut().map(|it| catch_unwind(AssertUnwindSafe(|| it.pass())));
-        let result = match passed {
+        let result_or_panic =
+            stepper.as_mut().map(|it| catch_unwind(AssertUnwindSafe(|| it.pass())));
+        let result = match result_or_panic {
             Some(Ok(result)) => result,
             // The node has failed. Dropping the stepper ends the node's other threads. The panic is
-            // not propagated, because the calling thread may have nothing to do with the failure.
+            // not propagated, because the calling thread might have nothing to do with the failure.
             Some(Err(_)) => {
                 drop(stepper.take());
                 self.abandon(NodeFailure::Panicked { thread: worker::RAFT });

@@ -63,10 +63,10 @@ impl<T: TypedState> Handle<Typed<T>> {
     /// again whenever it knows that the command was not applied, so the command is applied *at most
     /// once*. The reply means that the command is synced on a majority, and applied on this node.
     /// After about [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) the node
-    /// gives up; the [`SubmitError`] says whether the command may still be applied.
+    /// gives up; the [`SubmitError`] says whether the command might still be applied.
     ///
     /// Submit many commands before you wait, or from many threads: they share messages and syncs.
-    /// Commands that are in flight at the same time may be applied in any order.
+    /// Commands that are in flight at the same time can be applied in any order.
     pub fn submit(&self, command: T::Command) -> Submission<T::Reply> {
         let (submitter, submission) =
             submission(|reply: Result<T::Reply, _>| reply.map_err(SubmitError::Invalid));
@@ -99,7 +99,8 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-/// Both sides of a submission. `convert` turns the reply of the state machine into the result.
+/// Creates the node's side and the caller's side of a submission. `convert` turns the reply of the
+/// state machine into the result.
 pub(super) fn submission<R: 'static, T: Send + 'static>(
     convert: fn(R) -> Result<T, SubmitError>,
 ) -> (Submitter<R>, Submission<T>) {
@@ -149,9 +150,9 @@ impl<R> Submission<R> {
     /// submission has failed.
     pub fn wait_until_appended(&self) -> Option<LogPosition> {
         let SharedStage { current, changed } = &*self.stage;
-        let waited =
+        let stage_guard =
             changed.wait_while(lock(current), |it| matches!(it, Stage::Queued | Stage::Sent));
-        match *waited.unwrap_or_else(PoisonError::into_inner) {
+        match *stage_guard.unwrap_or_else(PoisonError::into_inner) {
             Stage::Appended(at) | Stage::Applied(at) => Some(at),
             Stage::Queued | Stage::Sent | Stage::Failed => None,
         }

@@ -32,14 +32,14 @@ pub(super) const BATCH_COMMANDS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The pause before a batch is tried again, and between two checks of the deadlines.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// How many state machine replies are kept in `State::recent` while a batch is in flight.
+/// How many state machine replies are kept in `State::recent_replies` while a batch is in flight.
 const RECENT_REPLIES_MAX: usize = 1 << 16;
 
 /// The answer to a batch: the position of each command, or why the leader refused it.
 pub(crate) type BatchAnswer = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
 
 /// Sends a batch to another node, and waits for the answer.
-type Forward = Box<dyn Fn(NodeId, Vec<Bytes>) -> BatchAnswer + Send + Sync>;
+type ForwardFn = Box<dyn Fn(NodeId, Vec<Bytes>) -> BatchAnswer + Send + Sync>;
 
 /// The submitted commands of a node that have no result yet.
 pub(crate) struct Submissions<R> {
@@ -49,30 +49,32 @@ pub(crate) struct Submissions<R> {
     /// Wakes the `submit` thread.
     changed: Condvar,
     /// Sends a batch to the leader. Unset if the node's transport cannot carry requests.
-    pub(super) forward: OnceLock<Forward>,
+    pub(super) forward: OnceLock<ForwardFn>,
 }
 
 struct State<R> {
     queued: VecDeque<Pending<R>>,
     appended: BTreeMap<LogPosition, Pending<R>>,
     /// The state machine's replies since the current batch was sent; `None` if no batch is in
-    /// flight. They are kept because this node may apply an entry before the leader's answer
+    /// flight. They are kept because this node might apply an entry before the leader's answer
     /// identifies it as one of our commands.
-    recent: Option<BTreeMap<LogPosition, R>>,
+    recent_replies: Option<BTreeMap<LogPosition, R>>,
     /// The last entry that this node has applied.
     applied: LogPosition,
-    /// Replies up to this index may have been missed: a snapshot covered their entries, or they
-    /// were evicted from `recent`.
-    skipped: Index,
+    /// Replies up to this index might have been missed: a snapshot covered their entries, or they
+    /// were evicted from `recent_replies`.
+    missed_through: Index,
     /// The number and the size of the commands in all stages.
     count: usize,
     bytes: u64,
+    /// Why the node has ended; `None` while it runs.
     ended: Option<UnknownCause>,
-    /// Results to deliver after the lock is released, because delivering them wakes other code.
-    results: Vec<(Submitter<R>, Ended<R>)>,
+    /// Results to deliver after the lock is released, because delivering them runs the callers'
+    /// wakers.
+    results: Vec<(Submitter<R>, SubmitResult<R>)>,
 }
 
-type Ended<R> = Result<(LogPosition, R), SubmitError>;
+type SubmitResult<R> = Result<(LogPosition, R), SubmitError>;
 
 struct Pending<R> {
     command: Bytes,
@@ -85,11 +87,11 @@ struct Pending<R> {
 /// The `submit` thread: runs until the node has ended.
 pub(super) fn run<S: StateMachine>(node: &Handle<S>) {
     let submissions = &node.shared.submissions;
-    let mut check_at = Time(0);
+    let mut next_expiry_check = Time(0);
     while submissions.wait_for_work() {
-        if check_at <= node.now() {
+        if next_expiry_check <= node.now() {
             submissions.change(|state| state.expire(node.now()));
-            check_at = node.now() + RETRY_INTERVAL;
+            next_expiry_check = node.now() + RETRY_INTERVAL;
         }
         if !send_batch(node) {
             std::thread::sleep(RETRY_INTERVAL);
@@ -124,9 +126,9 @@ impl<R> Submissions<R> {
         let state = State {
             queued: VecDeque::new(),
             appended: BTreeMap::new(),
-            recent: None,
+            recent_replies: None,
             applied: LogPosition::ORIGIN,
-            skipped: Index::ZERO,
+            missed_through: Index::ZERO,
             count: 0,
             bytes: 0,
             ended: None,
@@ -142,6 +144,8 @@ impl<R> Submissions<R> {
             state.bytes += command.len() as u64;
             let pending =
                 Pending { command, deadline, refusal: ProposalRefusal::Deadline, submitter };
+            // The counts include the new command. The limits do not apply if no other command is
+            // waiting.
             let is_full = self.count_max < state.count || self.bytes_max < state.bytes;
             if state.ended.is_some() {
                 state.refuse(pending, ProposalRefusal::Stopped);
@@ -158,19 +162,19 @@ impl<R> Submissions<R> {
     }
 
     /// Handles the replies of one pass (one round of processing the node's events). `applied` is
-    /// the last applied entry, if the state is usable. `skipped` is the last index of a snapshot
-    /// that replaces the state, if there is such a snapshot.
+    /// the last applied entry, if the state is usable. `missed_through` is the last index of a
+    /// snapshot that replaces the state, if there is such a snapshot.
     pub(super) fn record_applied(
         &self,
         replies: Replies<R>,
         applied: Option<LogPosition>,
-        skipped: Option<Index>,
+        missed_through: Option<Index>,
     ) {
         self.change(|state| {
-            replies.rest().for_each(|(at, reply)| state.record_reply(at, reply));
+            replies.into_unclaimed().for_each(|(at, reply)| state.record_reply(at, reply));
             state.applied = applied.unwrap_or(state.applied);
-            state.skipped = state.skipped.max(skipped.unwrap_or_default());
-            state.settle();
+            state.missed_through = state.missed_through.max(missed_through.unwrap_or_default());
+            state.resolve_appended();
         });
     }
 
@@ -178,7 +182,7 @@ impl<R> Submissions<R> {
     pub(super) fn end(&self, cause: UnknownCause) {
         self.change(|state| {
             state.ended = Some(cause);
-            state.settle();
+            state.resolve_appended();
         });
         self.changed.notify_one();
     }
@@ -194,13 +198,14 @@ impl<R> Submissions<R> {
         state.ended.is_none()
     }
 
+    /// Runs `change` under the lock, then releases the lock and delivers the new results.
     fn change<T>(&self, change: impl FnOnce(&mut State<R>) -> T) -> T {
         let mut state = lock(&self.state);
-        let changed = change(&mut state);
+        let value = change(&mut state);
         let results = std::mem::take(&mut state.results);
         drop(state);
         results.into_iter().for_each(|(submitter, result)| submitter.end(result));
-        changed
+        value
     }
 }
 
@@ -215,7 +220,7 @@ impl<R> State<R> {
             next.submitter.set_stage(Stage::Sent);
             batch.extend(self.queued.pop_front());
         }
-        self.recent = (!batch.is_empty()).then(BTreeMap::new);
+        self.recent_replies = (!batch.is_empty()).then(BTreeMap::new);
         batch
     }
 
@@ -232,18 +237,22 @@ impl<R> State<R> {
                 return false;
             }
         };
-        assert_eq!(positions.len(), batch.len(), "each command of a batch has an answer");
-        let mut recent = self.recent.take().unwrap_or_default();
-        let mut is_done = true;
-        // Backwards, so that refused commands return to the front of the queue in their order.
+        assert_eq!(positions.len(), batch.len(), "each command of a batch needs an answer");
+        let mut recent_replies = self.recent_replies.take().unwrap_or_default();
+        let mut needs_no_retry = true;
+        // Iterate backwards, so that refused commands return to the front of the queue in their
+        // order.
         for (mut pending, position) in batch.into_iter().zip(positions).rev() {
             match position {
-                Ok(at) => match recent.remove(&at) {
+                Ok(at) => match recent_replies.remove(&at) {
                     Some(reply) => self.finish(pending, Ok((at, reply))),
                     None => {
                         pending.submitter.set_stage(Stage::Appended(at));
                         if let Some(other) = self.appended.insert(at, pending) {
-                            self.give_up(other, "the leader gave its position to two commands");
+                            self.fail_as_unknown(
+                                other,
+                                "the leader gave its position to two commands",
+                            );
                         }
                     }
                 },
@@ -254,16 +263,16 @@ impl<R> State<R> {
                     let is_busy = refusal == ProposalRefusal::Busy;
                     pending.refusal = if is_busy { refusal } else { ProposalRefusal::Deadline };
                     self.queue_again(pending);
-                    is_done = false;
+                    needs_no_retry = false;
                 }
             }
         }
-        self.settle();
-        is_done
+        self.resolve_appended();
+        needs_no_retry
     }
 
     fn fail_batch(&mut self, batch: Vec<Pending<R>>, error: &SubmitError) {
-        self.recent = None;
+        self.recent_replies = None;
         batch.into_iter().for_each(|pending| self.finish(pending, Err(error.clone())));
     }
 
@@ -271,23 +280,24 @@ impl<R> State<R> {
         if let Some(pending) = self.appended.remove(&at) {
             return self.finish(pending, Ok((at, reply)));
         }
-        let Some(recent) = &mut self.recent else { return };
-        recent.insert(at, reply);
-        if RECENT_REPLIES_MAX < recent.len()
-            && let Some((oldest, _)) = recent.pop_first()
+        let Some(recent_replies) = &mut self.recent_replies else { return };
+        recent_replies.insert(at, reply);
+        if RECENT_REPLIES_MAX < recent_replies.len()
+            && let Some((oldest, _)) = recent_replies.pop_first()
         {
-            self.skipped = self.skipped.max(oldest.index);
+            self.missed_through = self.missed_through.max(oldest.index);
         }
     }
 
     /// Retries or fails the appended commands that can no longer get a reply. This includes every
     /// command whose term is lower than that of the last applied entry. Terms never decrease along
-    /// a log, so such a command cannot be committed any more.
-    fn settle(&mut self) {
+    /// a log, so such a command cannot be committed any more. If the node has ended, also fails all
+    /// remaining commands.
+    fn resolve_appended(&mut self) {
         while let Some(first) = self.appended.first_entry().filter(|it| *it.key() <= self.applied) {
             let (at, pending) = first.remove_entry();
-            if at.index <= self.skipped || at.term == self.applied.term {
-                self.give_up(pending, "this node fell behind and never saw the entry");
+            if at.index <= self.missed_through || at.term == self.applied.term {
+                self.fail_as_unknown(pending, "this node fell behind and never saw the entry");
             } else {
                 self.queue_again(pending);
             }
@@ -297,10 +307,11 @@ impl<R> State<R> {
             self.refuse(pending, ProposalRefusal::Stopped);
         }
         for pending in std::mem::take(&mut self.appended).into_values() {
-            self.give_up(pending, &cause.to_string());
+            self.fail_as_unknown(pending, &cause.to_string());
         }
     }
 
+    /// Fails the queued and appended commands whose deadline has passed.
     fn expire(&mut self, now: Time) {
         if self.queued.iter().any(|it| it.deadline <= now) {
             for pending in std::mem::take(&mut self.queued) {
@@ -310,10 +321,10 @@ impl<R> State<R> {
                 }
             }
         }
-        let late = self.appended.iter().filter(|(_, pending)| pending.deadline <= now);
-        for at in late.map(|(at, _)| *at).collect::<Vec<_>>() {
+        let overdue = self.appended.iter().filter(|(_, pending)| pending.deadline <= now);
+        for at in overdue.map(|(at, _)| *at).collect::<Vec<_>>() {
             let pending = self.appended.remove(&at).expect("the position was just found");
-            self.give_up(pending, &UnknownCause::Deadline.to_string());
+            self.fail_as_unknown(pending, &UnknownCause::Deadline.to_string());
         }
     }
 
@@ -326,11 +337,11 @@ impl<R> State<R> {
         self.finish(pending, Err(SubmitError::NotApplied(refusal)));
     }
 
-    fn give_up(&mut self, pending: Pending<R>, why: &str) {
+    fn fail_as_unknown(&mut self, pending: Pending<R>, why: &str) {
         self.finish(pending, Err(SubmitError::Unknown(why.to_owned())));
     }
 
-    fn finish(&mut self, pending: Pending<R>, result: Ended<R>) {
+    fn finish(&mut self, pending: Pending<R>, result: SubmitResult<R>) {
         self.count -= 1;
         self.bytes -= pending.command.len() as u64;
         self.results.push((pending.submitter, result));
@@ -347,34 +358,34 @@ mod tests {
         LogPosition::new(Index(index), Term(term))
     }
 
-    fn submit(all: &Submissions<u8>) -> Submission<u8> {
+    fn submit(submissions: &Submissions<u8>) -> Submission<u8> {
         let (submitter, submission) = submission(Ok);
-        all.add(Bytes::from_static(b"command"), Time(100), submitter);
+        submissions.add(Bytes::from_static(b"command"), Time(100), submitter);
         submission
     }
 
     /// A command that is on its way to the leader, and its batch.
-    fn sent() -> (Submissions<u8>, Submission<u8>, Vec<Pending<u8>>) {
-        let all = Submissions::new(2, 100);
-        let submission = submit(&all);
-        let batch = all.change(State::take_batch);
+    fn sent_command() -> (Submissions<u8>, Submission<u8>, Vec<Pending<u8>>) {
+        let submissions = Submissions::new(2, 100);
+        let submission = submit(&submissions);
+        let batch = submissions.change(State::take_batch);
         assert_eq!(submission.stage(), Stage::Sent);
-        (all, submission, batch)
+        (submissions, submission, batch)
     }
 
     /// A command that the leader has appended as `5@2`.
-    fn appended() -> (Submissions<u8>, Submission<u8>) {
-        let (all, submission, batch) = sent();
-        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
+    fn appended_command() -> (Submissions<u8>, Submission<u8>) {
+        let (submissions, submission, batch) = sent_command();
+        submissions.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert_eq!(submission.wait_until_appended(), Some(at(5, 2)));
-        (all, submission)
+        (submissions, submission)
     }
 
-    fn apply(all: &Submissions<u8>, at: LogPosition, reply: u8) {
-        all.change(|state| {
+    fn apply(submissions: &Submissions<u8>, at: LogPosition, reply: u8) {
+        submissions.change(|state| {
             state.record_reply(at, reply);
             state.applied = at;
-            state.settle();
+            state.resolve_appended();
         });
     }
 
@@ -388,9 +399,9 @@ mod tests {
 
     #[test]
     fn an_entry_may_be_applied_before_the_leader_has_answered() {
-        let (all, submission, batch) = sent();
-        (4..=6).for_each(|index| apply(&all, at(index, 2), index as u8));
-        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
+        let (submissions, submission, batch) = sent_command();
+        (4..=6).for_each(|index| apply(&submissions, at(index, 2), index as u8));
+        submissions.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert_eq!(submission.stage(), Stage::Applied(at(5, 2)));
         assert_eq!(result(submission), Ok(5));
     }
@@ -398,56 +409,61 @@ mod tests {
     #[test]
     fn a_replaced_command_is_queued_again() {
         for replacement in [at(5, 3), at(4, 3)] {
-            let (all, submission) = appended();
-            apply(&all, at(3, 2), 0);
+            let (submissions, submission) = appended_command();
+            apply(&submissions, at(3, 2), 0);
             assert_eq!(submission.stage(), Stage::Appended(at(5, 2)));
-            apply(&all, replacement, 0);
+            apply(&submissions, replacement, 0);
             assert_eq!(submission.stage(), Stage::Queued);
         }
     }
 
     #[test]
     fn a_command_that_a_snapshot_covers_is_not_sent_again() {
-        let (all, submission) = appended();
-        all.change(|state| state.skipped = Index(8));
-        apply(&all, at(9, 3), 0);
+        let (submissions, submission) = appended_command();
+        submissions.change(|state| state.missed_through = Index(8));
+        apply(&submissions, at(9, 3), 0);
         assert!(is_unknown(submission));
     }
 
     #[test]
     fn a_command_whose_reply_was_not_kept_is_not_sent_again() {
-        let (all, submission, batch) = sent();
-        apply(&all, at(5, 2), 0);
-        (0..RECENT_REPLIES_MAX as u64).for_each(|later| apply(&all, at(6 + later, 3), 0));
-        all.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
+        let (submissions, submission, batch) = sent_command();
+        apply(&submissions, at(5, 2), 0);
+        (0..RECENT_REPLIES_MAX as u64).for_each(|later| apply(&submissions, at(6 + later, 3), 0));
+        submissions.change(|state| state.handle_answer(batch, Ok(vec![Ok(at(5, 2))])));
         assert!(is_unknown(submission));
     }
 
     #[test]
-    fn only_a_batch_that_was_not_sent_is_sent_again() {
-        let (all, submission, batch) = sent();
-        all.change(|state| {
+    fn a_batch_is_retried_only_if_it_never_reached_the_leader() {
+        let (submissions, submission, batch) = sent_command();
+        submissions.change(|state| {
             state.handle_answer(batch, Err(RequestError::NotSent("refused".into())))
         });
         assert_eq!(submission.stage(), Stage::Queued);
-        let batch = all.change(State::take_batch);
-        all.change(|state| state.handle_answer(batch, Err(RequestError::NoAnswer("reset".into()))));
+        let batch = submissions.change(State::take_batch);
+        submissions.change(|state| {
+            state.handle_answer(batch, Err(RequestError::NoAnswer("reset".into())))
+        });
         assert!(is_unknown(submission));
     }
 
     #[test]
-    fn at_the_deadline_and_at_the_end_only_queued_commands_count_as_not_applied() {
+    fn on_timeout_or_stop_only_queued_commands_count_as_not_applied() {
         for refusal in [ProposalRefusal::Deadline, ProposalRefusal::Stopped] {
-            let (all, in_log) = appended();
-            let queued = submit(&all);
-            assert_eq!(result(submit(&all)), Err(SubmitError::NotApplied(ProposalRefusal::Busy)));
+            let (submissions, in_log) = appended_command();
+            let queued = submit(&submissions);
+            assert_eq!(
+                result(submit(&submissions)),
+                Err(SubmitError::NotApplied(ProposalRefusal::Busy))
+            );
             match refusal {
-                ProposalRefusal::Deadline => all.change(|state| state.expire(Time(100))),
-                _ => all.end(UnknownCause::Stopped),
+                ProposalRefusal::Deadline => submissions.change(|state| state.expire(Time(100))),
+                _ => submissions.end(UnknownCause::Stopped),
             }
             assert!(is_unknown(in_log));
             assert_eq!(result(queued), Err(SubmitError::NotApplied(refusal)));
-            assert_eq!(all.change(|state| (state.count, state.bytes)), (0, 0));
+            assert_eq!(submissions.change(|state| (state.count, state.bytes)), (0, 0));
         }
     }
 }

@@ -18,10 +18,11 @@ pub struct Ticket<T> {
     slot: Arc<TicketSlot<T>>,
 }
 
+/// The answering side of a [`Ticket`].
 pub(crate) struct Responder<T> {
-    /// `None` after the answer.
+    /// `None` once the answer has been given.
     slot: Option<Arc<TicketSlot<T>>>,
-    /// The answer if this side is dropped without one.
+    /// Produces the answer if this side is dropped without giving one.
     fallback: fn() -> T,
 }
 
@@ -33,38 +34,39 @@ struct TicketSlot<T> {
 struct TicketState<T> {
     answer: Option<T>,
     /// Whether an answer was given; stays set when the answer has been taken.
-    done: bool,
+    is_answered: bool,
     waker: Option<Waker>,
     /// Whether a thread waits on the condition variable. If none does, an answer costs no system
     /// call.
-    has_sleeper: bool,
+    has_blocked_thread: bool,
 }
 
 /// Creates a ticket and its responder. If the responder is dropped without answering, `fallback`
 /// supplies the answer.
 pub(crate) fn ticket<T>(fallback: fn() -> T) -> (Responder<T>, Ticket<T>) {
-    let state = TicketState { answer: None, done: false, waker: None, has_sleeper: false };
+    let state =
+        TicketState { answer: None, is_answered: false, waker: None, has_blocked_thread: false };
     let slot = Arc::new(TicketSlot { state: Mutex::new(state), answered: Condvar::new() });
     (Responder { slot: Some(Arc::clone(&slot)), fallback }, Ticket { slot })
 }
 
 impl<T> Responder<T> {
     pub(crate) fn answer(mut self, answer: T) {
-        self.settle(answer);
+        self.deliver(answer);
     }
 
-    fn settle(&mut self, answer: T) {
+    fn deliver(&mut self, answer: T) {
         let Some(slot) = self.slot.take() else { return };
         let mut state = lock(&slot.state);
         state.answer = Some(answer);
-        state.done = true;
+        state.is_answered = true;
         let waker = state.waker.take();
-        let has_sleeper = state.has_sleeper;
+        let has_blocked_thread = state.has_blocked_thread;
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
-        if has_sleeper {
+        if has_blocked_thread {
             slot.answered.notify_one();
         }
     }
@@ -74,7 +76,7 @@ impl<T> Drop for Responder<T> {
     fn drop(&mut self) {
         if self.slot.is_some() {
             let answer = (self.fallback)();
-            self.settle(answer);
+            self.deliver(answer);
         }
     }
 }
@@ -96,11 +98,11 @@ impl<T> Ticket<T> {
     pub fn wait_timeout(&mut self, at_most: Duration) -> Option<T> {
         let TicketSlot { state, answered } = &*self.slot;
         let mut state = lock(state);
-        if !state.done {
-            state.has_sleeper = true;
-            let waited = answered.wait_timeout_while(state, at_most, |state| !state.done);
+        if !state.is_answered {
+            state.has_blocked_thread = true;
+            let waited = answered.wait_timeout_while(state, at_most, |state| !state.is_answered);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            state.has_sleeper = false;
+            state.has_blocked_thread = false;
         }
         state.take()
     }
@@ -109,7 +111,10 @@ impl<T> Ticket<T> {
 impl<T> TicketState<T> {
     fn take(&mut self) -> Option<T> {
         let answer = self.answer.take();
-        assert!(answer.is_some() || !self.done, "the answer of a ticket was asked for twice");
+        assert!(
+            answer.is_some() || !self.is_answered,
+            "the answer of a ticket was asked for twice"
+        );
         answer
     }
 }
@@ -132,7 +137,7 @@ impl<T> Future for Ticket<T> {
 
 impl<T> fmt::Debug for Ticket<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = if lock(&self.slot.state).done { "answered" } else { "waiting" };
+        let state = if lock(&self.slot.state).is_answered { "answered" } else { "waiting" };
         write!(f, "Ticket({state})")
     }
 }
@@ -146,9 +151,9 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct CountWakes(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for CountWakes {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
@@ -172,9 +177,9 @@ mod tests {
     }
 
     #[test]
-    fn a_polled_ticket_wakes_its_last_poller_once() {
+    fn a_ticket_polled_twice_wakes_its_task_once() {
         let (responder, mut ticket) = ticket(|| 0);
-        let wakes = Arc::new(CountWakes::default());
+        let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&wakes));
         let mut context = Context::from_waker(&waker);
         assert_eq!(Pin::new(&mut ticket).poll(&mut context), Poll::Pending);
@@ -192,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_may_be_dropped() {
+    fn answering_a_dropped_ticket_does_not_panic() {
         let (responder, ticket) = ticket(|| 0);
         drop(ticket);
         responder.answer(7);
@@ -200,7 +205,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "asked for twice")]
-    fn an_answer_is_given_once() {
+    fn taking_the_answer_twice_panics() {
         let (responder, mut ticket) = ticket(|| 0);
         responder.answer(7);
         assert_eq!(ticket.wait_timeout(Duration::ZERO), Some(7));

@@ -7,8 +7,7 @@
 //! allowed to block (`step_loop.rs`). For example, the thread that reads a leader's appends has
 //! nothing else to do until those appends are written.
 //!
-//! All decisions are made by the [`LogWriter`]. This file adds the queue in front of it, and
-//! the clock.
+//! All decisions are made by the [`LogWriter`]. This file only adds the queue and the clock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::Sender;
@@ -27,18 +26,18 @@ use crate::storage::{FileRemover, NewSegment, Removal, SegmentJob, Storage, Writ
 use crate::types::Time;
 use crate::write::Write;
 
-/// The writes that wait for the log. The core bounds this queue: a leader limits both its own
-/// uncommitted bytes and the bytes in flight to each follower.
+/// The writes that wait for the log. The consensus core keeps this queue from growing without
+/// limit: a leader limits both its own uncommitted bytes and the bytes in flight to each follower.
 pub(crate) struct WalQueue {
     state: Mutex<QueueState>,
-    arrived: Condvar,
+    wakeup: Condvar,
 }
 
 struct QueueState {
     writes: Vec<Write>,
     /// The next segment (log file) once the `files` thread has created it, or the error.
     new_segment: Option<Result<NewSegment, StorageError>>,
-    closed: bool,
+    is_closed: bool,
     /// When the log writer must run next, even if no write arrives.
     due: Time,
     /// When the WAL thread wakes up by itself; `None` if it is awake, or is being woken.
@@ -54,14 +53,16 @@ pub(crate) enum FileJob {
 /// Writes the log; used by one thread at a time.
 pub(crate) struct WalWriter {
     log_writer: LogWriter,
-    files: Sender<FileJob>,
-    slow_sync: Duration,
-    last_sync: Duration,
+    file_jobs: Sender<FileJob>,
+    /// A sync that takes longer than this is reported as slow.
+    slow_sync_threshold: Duration,
+    /// How long the last sync took.
+    last_sync_duration: Duration,
 }
 
-/// If syncs take longer than this, the thread that receives entries lets the WAL thread write them.
-/// Entries that arrive during a sync then join the next batch, instead of waiting in the socket
-/// until the leader considers them lost.
+/// If syncs take longer than this, the thread that receives entries leaves the writing to the WAL
+/// thread. Entries that arrive during a sync then join the next batch, instead of waiting in the
+/// socket until the leader considers them lost.
 const QUICK_SYNC_MAX: Duration = Duration::from_millis(5);
 
 /// Runs a job of the `files` thread.
@@ -89,15 +90,15 @@ impl WalQueue {
         let state = QueueState {
             writes: Vec::new(),
             new_segment: None,
-            closed: false,
+            is_closed: false,
             due: Time(0),
             sleeps_until: None,
         };
-        WalQueue { state: Mutex::new(state), arrived: Condvar::new() }
+        WalQueue { state: Mutex::new(state), wakeup: Condvar::new() }
     }
 
-    /// Queues a write, whose id must follow that of the previous write. Wakes nobody: after its
-    /// pass (run of the step loop), the calling thread either writes the log itself or calls
+    /// Queues a write, whose id must follow that of the previous write. This wakes no thread: after
+    /// the current run of the step loop, the calling thread either writes the log itself or calls
     /// `wake`.
     pub(crate) fn push(&self, write: Write) {
         lock(&self.state).writes.push(write);
@@ -109,17 +110,17 @@ impl WalQueue {
     }
 
     pub(crate) fn close(&self) {
-        self.change(|state| state.closed = true);
+        self.change(|state| state.is_closed = true);
     }
 
     fn change(&self, change: impl FnOnce(&mut QueueState)) {
         let mut state = lock(&self.state);
         change(&mut state);
-        let sleeps = state.sleeps_until.take().is_some();
+        let is_asleep = state.sleeps_until.take().is_some();
         // Unlock before notifying, because the woken thread needs the lock at once.
         drop(state);
-        if sleeps {
-            self.arrived.notify_one();
+        if is_asleep {
+            self.wakeup.notify_one();
         }
     }
 
@@ -127,9 +128,9 @@ impl WalQueue {
     fn set_due(&self, due: Time) {
         let mut state = lock(&self.state);
         state.due = due;
-        let sleeps_beyond = state.sleeps_until.is_some_and(|until| due < until);
+        let would_wake_too_late = state.sleeps_until.is_some_and(|until| due < until);
         drop(state);
-        if sleeps_beyond {
+        if would_wake_too_late {
             self.wake();
         }
     }
@@ -137,14 +138,14 @@ impl WalQueue {
     /// The WAL thread sleeps here until there is something to do.
     fn wait(&self, clock: Clock) {
         let mut state = lock(&self.state);
-        while state.writes.is_empty() && state.new_segment.is_none() && !state.closed {
+        while state.writes.is_empty() && state.new_segment.is_none() && !state.is_closed {
             let now = clock.now();
             if state.due <= now {
                 return;
             }
             let at_most = state.due.since(now);
             state.sleeps_until = Some(state.due);
-            state = super::wait_timeout(&self.arrived, state, at_most);
+            state = super::wait_timeout(&self.wakeup, state, at_most);
             state.sleeps_until = None;
         }
     }
@@ -156,7 +157,7 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
         shared.wal.wait(shared.clock);
         let mut writer = lock(&shared.wal_writer);
         let inputs = shared.write_log(&mut writer);
-        let is_over = writer.is_none();
+        let is_writer_gone = writer.is_none();
         // Queue the results while still holding the writer, so that the replica learns of synced
         // writes in order.
         let permit = if inputs.is_empty() { None } else { shared.inbox.add_results(inputs) };
@@ -164,7 +165,7 @@ pub(crate) fn run<S: StateMachine>(shared: &NodeShared<S>) {
         if let Some(permit) = permit {
             shared.step(permit);
         }
-        if is_over {
+        if is_writer_gone {
             return;
         }
     }
@@ -186,7 +187,7 @@ impl<S: StateMachine> NodeShared<S> {
                 log::error!("the log cannot be written any more, the node stops: {error}");
                 NodeFailure::Storage(error)
             }
-            // Do not propagate the panic: the calling thread may have nothing to do with it.
+            // Do not propagate the panic: the calling thread might have nothing to do with it.
             Err(_) => NodeFailure::Panicked { thread: worker::WAL },
         };
         *writer = None;
@@ -196,17 +197,21 @@ impl<S: StateMachine> NodeShared<S> {
 }
 
 impl WalWriter {
-    pub(crate) fn new(storage: Storage, files: Sender<FileJob>, slow_sync: Duration) -> WalWriter {
+    pub(crate) fn new(
+        storage: Storage,
+        file_jobs: Sender<FileJob>,
+        slow_sync_threshold: Duration,
+    ) -> WalWriter {
         WalWriter {
             log_writer: LogWriter::new(storage),
-            files,
-            slow_sync,
-            last_sync: Duration::ZERO,
+            file_jobs,
+            slow_sync_threshold,
+            last_sync_duration: Duration::ZERO,
         }
     }
 
     pub(crate) fn syncs_quickly(&self) -> bool {
-        self.last_sync <= QUICK_SYNC_MAX
+        self.last_sync_duration <= QUICK_SYNC_MAX
     }
 
     /// Writes one batch. Returns the results for the replica, and whether this was the final batch
@@ -217,7 +222,7 @@ impl WalWriter {
     ) -> Result<(Vec<Input>, bool), StorageError> {
         let mut queue = lock(&shared.wal.state);
         let (writes, new_segment) = (std::mem::take(&mut queue.writes), queue.new_segment.take());
-        let is_last = queue.closed;
+        let is_last = queue.is_closed;
         drop(queue);
         let clock = shared.clock;
         if let Some(new_segment) = new_segment {
@@ -225,16 +230,16 @@ impl WalWriter {
         }
         let WriteResult { written, inputs } = self.log_writer.work(clock.now(), writes, is_last)?;
         if let Some((written, writes)) = written {
-            self.last_sync = written.sync_took;
+            self.last_sync_duration = written.sync_took;
             self.count_batch(shared, &written, writes.len() as u64);
         }
         // Sending fails only when the `files` thread has panicked, and then the node is ending
         // anyway.
         if let Some(job) = self.log_writer.segment_job(clock.now()) {
-            let _ = self.files.send(FileJob::Create(job));
+            let _ = self.file_jobs.send(FileJob::Create(job));
         }
         if let Some(job) = self.log_writer.removal() {
-            let _ = self.files.send(FileJob::Remove(job));
+            let _ = self.file_jobs.send(FileJob::Remove(job));
         }
         shared.wal.set_due(self.log_writer.deadline());
         Ok((inputs, is_last))
@@ -246,7 +251,7 @@ impl WalWriter {
         counters.count_sync(written.sync_took, writes, written.bytes);
         counters.wal_segments.set(stats.segments as u64);
         counters.wal_bytes.set(stats.wal_bytes);
-        if self.slow_sync < written.sync_took {
+        if self.slow_sync_threshold < written.sync_took {
             counters.slow_syncs.add(1);
             shared.listeners.notify(&NodeEvent::SlowSync(written.sync_took));
         }

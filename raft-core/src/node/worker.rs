@@ -1,5 +1,5 @@
 //! Starts the threads of a node. If a thread panics, the whole node fails, so that no other thread
-//! waits forever for its results.
+//! waits forever for results from the dead thread.
 
 use std::io;
 use std::sync::Arc;

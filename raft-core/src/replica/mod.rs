@@ -12,8 +12,8 @@
 //! - proposals are refused while the disk is full, and every waiting client gets an answer when the
 //!   node ends.
 //!
-//! It never uses a thread, a clock, a file or a socket: time is an argument, and [`Work`] is the
-//! result.
+//! The replica never uses a thread, a clock, a file or a socket: the caller passes in the time, and
+//! carries out the returned [`Work`].
 
 mod membership_changes;
 mod work;
@@ -58,13 +58,13 @@ pub struct Replica<S: StateMachine> {
     reads: WaitingReads,
     restoring: Option<Restoring>,
     /// Whether a snapshot of our own state is being written.
-    snapshot_under_way: bool,
-    /// No snapshot becomes due before this time.
+    is_writing_snapshot: bool,
+    /// No automatic snapshot starts before this time. It is set after a snapshot has failed.
     snapshot_not_before: Time,
     /// An operator's snapshot request, until the snapshot file has been written.
     snapshot_request: Option<AdminRequestId>,
-    /// An operator's snapshot request after the file has been written. It waits until the log
-    /// contains the snapshot's mark (the record that names it).
+    /// An operator's snapshot request after the file has been written. The request waits until the
+    /// log contains the snapshot's mark (the record that names the snapshot).
     snapshot_awaiting_mark: Option<(AdminRequestId, SnapshotMeta)>,
     /// An operator's request for a leadership transfer. The core handles one at a time.
     transfer: Option<AdminRequestId>,
@@ -80,7 +80,7 @@ pub struct Replica<S: StateMachine> {
 struct Restoring {
     meta: SnapshotMeta,
     /// The number of the snapshot piece (block of data) that was last requested from disk.
-    requested: u64,
+    requested_piece: u64,
 }
 
 impl<S: StateMachine> Replica<S> {
@@ -112,7 +112,7 @@ impl<S: StateMachine> Replica<S> {
             proposals: WaitingProposals::default(),
             reads: WaitingReads::default(),
             restoring: None,
-            snapshot_under_way: false,
+            is_writing_snapshot: false,
             snapshot_not_before: Time(0),
             snapshot_request: None,
             snapshot_awaiting_mark: None,
@@ -124,9 +124,9 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Handles an event. `now` never goes back. The results are in the next
-    /// [`take_work`](Replica::take_work); all steps between two such calls share one write (group
-    /// commit).
+    /// Handles an event. A `now` that is earlier than in a previous call is ignored. The results
+    /// are in the next [`take_work`](Replica::take_work); all steps between two such calls share
+    /// one write (group commit).
     pub fn step(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
         let now = self.now;
@@ -203,12 +203,13 @@ impl<S: StateMachine> Replica<S> {
         if write.is_some() {
             work.write = write.take();
         }
-        // Only the core adds to these three lists, so ours are empty.
+        // Only the core adds to these three lists, so the lists in `work` are still empty, and a
+        // swap loses nothing.
         mem::swap(&mut work.send, send);
         mem::swap(&mut work.chunks, chunks);
         mem::swap(&mut work.notes, notes);
         for (id, result) in proposals.drain(..) {
-            let deadline = self.not_appended.remove(&id).expect("the core answers a proposal once");
+            let deadline = self.not_appended.remove(&id).expect("a proposal was answered twice");
             match result {
                 Ok(at) => self.proposals.insert(id, at, deadline),
                 Err(refusal) => work.answers.push((id, Outcome::Refused(refusal))),
@@ -237,8 +238,8 @@ impl<S: StateMachine> Replica<S> {
         self.membership_changes.move_answers(&mut self.work.membership_changes);
     }
 
-    /// Applies the committed entries, or begins to restore a snapshot. Also passes on the answers to
-    /// membership changes, which wait for their entries to be applied.
+    /// Applies the committed entries, or begins to restore a snapshot. Also passes on the answers
+    /// to membership changes, which wait for their entries to be applied.
     fn apply_and_restore(&mut self) {
         // Use the core's applied index, not `self.applied`: a membership entry may be covered by a
         // snapshot that is still being restored.
@@ -255,13 +256,14 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// When [`Input::Wake`] is next needed: possibly now (more entries can be applied), or never.
+    /// When [`Input::Wake`] is next needed. This can be now, if more entries are ready to be
+    /// applied, or [`Time::NEVER`].
     pub fn deadline(&self) -> Time {
         if self.ended.is_some() {
             return Time::NEVER;
         }
-        let clients = self.proposals.deadline().min(self.reads.deadline());
-        self.raft.deadline().min(clients).min(self.membership_changes.deadline())
+        let client_deadline = self.proposals.deadline().min(self.reads.deadline());
+        self.raft.deadline().min(client_deadline).min(self.membership_changes.deadline())
     }
 
     /// The state. It must not be read while [`is_restoring`](Replica::is_restoring).
@@ -300,8 +302,8 @@ impl<S: StateMachine> Replica<S> {
         self.ended.is_some()
     }
 
-    /// How many proposals and reads are not answered yet.
-    pub fn pending(&self) -> (usize, usize) {
+    /// The number of unanswered proposals, and the number of unanswered reads.
+    pub fn pending_counts(&self) -> (usize, usize) {
         (self.not_appended.len() + self.proposals.len(), self.reads.len())
     }
 
@@ -312,7 +314,7 @@ impl<S: StateMachine> Replica<S> {
             ProposalRefusal::Deadline
         } else if !self.disk_has_room {
             ProposalRefusal::NoSpace
-        } else if self.waiting_max <= self.pending().0 {
+        } else if self.waiting_max <= self.pending_counts().0 {
             ProposalRefusal::Busy
         } else {
             self.not_appended.insert(id, deadline);
@@ -349,7 +351,7 @@ impl<S: StateMachine> Replica<S> {
     // Reads.
 
     fn read(&mut self, id: ReadId, deadline: Time) {
-        let refused = if deadline <= self.now {
+        let refusal = if deadline <= self.now {
             ReadRefusal::Deadline
         } else if self.waiting_max <= self.reads.len() {
             ReadRefusal::Busy
@@ -357,7 +359,7 @@ impl<S: StateMachine> Replica<S> {
             self.reads.insert(id, deadline);
             return self.raft.step(self.now, Event::Read { id });
         };
-        self.work.reads.push((id, Err(refused)));
+        self.work.reads.push((id, Err(refusal)));
     }
 
     fn answer_reads(&mut self) {
@@ -371,8 +373,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn expire(&mut self) {
-        // Expired proposals are in the log, so their outcome is unknown: the next leader may still
-        // commit them.
+        // Expired proposals are in the log, so their outcome is unknown: the next leader might
+        // still commit them.
         while let Some(id) = self.proposals.take_expired(self.now) {
             self.work.answers.push((id, Outcome::Unknown(UnknownCause::Deadline)));
         }
@@ -384,8 +386,9 @@ impl<S: StateMachine> Replica<S> {
 
     // The leader's snapshots.
 
-    /// Starts to replace the state by a snapshot. The entries that it covers are never applied one
-    /// by one, so it stays unknown which of the proposals at these indexes were committed.
+    /// Starts to replace the state by a snapshot. The entries that the snapshot covers are never
+    /// applied one by one, so it stays unknown which of the proposals at these indexes were
+    /// committed.
     #[cold]
     fn begin_restore(&mut self, meta: SnapshotMeta) {
         let position = meta.position;
@@ -393,7 +396,7 @@ impl<S: StateMachine> Replica<S> {
         while let Some(id) = self.proposals.take_covered(position.index) {
             self.work.answers.push((id, Outcome::Unknown(UnknownCause::CoveredBySnapshot)));
         }
-        self.membership_changes.covered(position);
+        self.membership_changes.record_snapshot(position);
         // No entry of an earlier term can follow the snapshot.
         while let Some((id, _)) = self.proposals.settle(position) {
             self.work.answers.push((id, Outcome::NotApplied));
@@ -402,7 +405,7 @@ impl<S: StateMachine> Replica<S> {
             return self.restore_failed(position, &error.to_string());
         }
         self.work.restore = Some(PieceRequest { meta: meta.clone(), number: 0 });
-        self.restoring = Some(Restoring { meta, requested: 0 });
+        self.restoring = Some(Restoring { meta, requested_piece: 0 });
     }
 
     fn restore_piece(
@@ -412,7 +415,7 @@ impl<S: StateMachine> Replica<S> {
         piece: Result<Option<Bytes>, String>,
     ) {
         let Some(restoring) = &mut self.restoring else { return };
-        if restoring.meta.position != snapshot || restoring.requested != number {
+        if restoring.meta.position != snapshot || restoring.requested_piece != number {
             return;
         }
         let step = match piece {
@@ -429,9 +432,9 @@ impl<S: StateMachine> Replica<S> {
             self.restoring = None;
             self.raft.step(self.now, Event::Restored(snapshot));
         } else {
-            restoring.requested += 1;
+            restoring.requested_piece += 1;
             let request =
-                PieceRequest { meta: restoring.meta.clone(), number: restoring.requested };
+                PieceRequest { meta: restoring.meta.clone(), number: restoring.requested_piece };
             self.work.restore = Some(request);
         }
     }
@@ -447,11 +450,11 @@ impl<S: StateMachine> Replica<S> {
 
     /// Requests a snapshot if one is due or an operator wants one, and none is being written.
     fn request_snapshot(&mut self) {
-        if self.snapshot_under_way || self.restoring.is_some() {
+        if self.is_writing_snapshot || self.restoring.is_some() {
             return;
         }
-        let wanted = self.snapshot_request.is_some();
-        let point = if wanted {
+        let is_requested = self.snapshot_request.is_some();
+        let point = if is_requested {
             self.raft.snapshot_point()
         } else if self.snapshot_not_before <= self.now {
             self.raft.snapshot_due()
@@ -461,9 +464,9 @@ impl<S: StateMachine> Replica<S> {
         if let Some((position, membership)) = point {
             assert!(position.index == self.applied, "the state machine is not at {position}");
             let source = self.state.snapshot();
-            self.snapshot_under_way = true;
+            self.is_writing_snapshot = true;
             self.work.snapshot = Some(SnapshotJob { position, membership, source });
-        } else if wanted && self.raft.newest_snapshot().index == self.applied {
+        } else if is_requested && self.raft.newest_snapshot().index == self.applied {
             self.end_snapshot_request(Err(SnapshotFailure::NothingNew));
         }
         // If a requested snapshot was not started, the applied entries are not durable on this node
@@ -471,9 +474,9 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn snapshot_now(&mut self, id: AdminRequestId) {
-        let refused = if self.restoring.is_some() {
+        let refusal = if self.restoring.is_some() {
             SnapshotFailure::Restoring
-        } else if self.snapshot_under_way
+        } else if self.is_writing_snapshot
             || self.snapshot_request.is_some()
             || self.snapshot_awaiting_mark.is_some()
         {
@@ -482,11 +485,11 @@ impl<S: StateMachine> Replica<S> {
             self.snapshot_request = Some(id);
             return;
         };
-        self.work.snapshots_taken.push((id, Err(refused)));
+        self.work.snapshots_taken.push((id, Err(refusal)));
     }
 
     fn snapshot_written(&mut self, meta: SnapshotMeta) {
-        self.snapshot_under_way = false;
+        self.is_writing_snapshot = false;
         self.raft.step(self.now, Event::SnapshotWritten(meta.clone()));
         // The operator is answered only once the log contains the snapshot's mark, because only
         // then can old entries be removed.
@@ -498,15 +501,16 @@ impl<S: StateMachine> Replica<S> {
     /// Answers the operator once the snapshot, or a newer one from the leader, is marked in the
     /// log.
     fn answer_snapshot(&mut self) {
-        let marked = self.raft.log().snapshot().position.index;
-        let done = |(_, meta): &mut (AdminRequestId, SnapshotMeta)| meta.position.index <= marked;
-        if let Some((id, meta)) = self.snapshot_awaiting_mark.take_if(done) {
+        let marked_index = self.raft.log().snapshot().position.index;
+        let is_marked =
+            |(_, meta): &mut (AdminRequestId, SnapshotMeta)| meta.position.index <= marked_index;
+        if let Some((id, meta)) = self.snapshot_awaiting_mark.take_if(is_marked) {
             self.work.snapshots_taken.push((id, Ok(meta)));
         }
     }
 
     fn snapshot_failed(&mut self, why: String) {
-        self.snapshot_under_way = false;
+        self.is_writing_snapshot = false;
         self.snapshot_not_before = self.now + SNAPSHOT_RETRY_DELAY;
         self.end_snapshot_request(Err(SnapshotFailure::Failed(why)));
     }
@@ -543,7 +547,7 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Answers requests that arrive after the end. They never reached the core.
+    /// Refuses requests that arrive after the replica has ended. They never reach the core.
     #[cold]
     fn refuse_after_end(&mut self, input: Input) {
         let work = &mut self.work;
@@ -559,8 +563,8 @@ impl<S: StateMachine> Replica<S> {
                 work.transfers.push((id, Err(TransferFailure::Stopped)));
             }
             Input::ChangeMembership { id, .. } => {
-                let refused = MembershipFailure::Refused(MembershipRefusal::Stopped);
-                work.membership_changes.push((id, Err(refused)));
+                let refusal = MembershipFailure::Refused(MembershipRefusal::Stopped);
+                work.membership_changes.push((id, Err(refusal)));
             }
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! The inputs and outputs of a replica: what may happen to it ([`Input`]), and what it asks for
+//! The inputs and outputs of a replica: what can happen to it ([`Input`]), and what it asks for
 //! ([`Work`]). They extend the events and effects of the consensus core (`consensus/event.rs`) with
 //! client deadlines, operator requests, and snapshots of our own state. The replica applies entries
 //! itself.
@@ -40,8 +40,8 @@ pub enum Input {
     },
     /// This write and all before it are synced.
     Persisted(WriteId),
-    /// A received snapshot did not match its metadata. Comes before the `Persisted` of the write
-    /// that asked for the installation.
+    /// A received snapshot did not match its metadata. This input must come before the `Persisted`
+    /// of the write that asked to install the snapshot.
     InstallFailed(LogPosition),
     /// See [`Event::NoSpaceForSnapshot`](crate::consensus::Event::NoSpaceForSnapshot).
     NoSpaceForSnapshot(LogPosition),
@@ -58,7 +58,7 @@ pub enum Input {
         /// Exactly the bytes asked for; `None` if the snapshot cannot be read (any more).
         data: Option<Bytes>,
     },
-    /// The answer to a [`PieceRequest`].
+    /// The answer to a [`PieceRequest`]: one block of data from a snapshot on disk.
     Piece {
         /// The snapshot that was requested.
         snapshot: LogPosition,
@@ -83,7 +83,7 @@ pub enum Input {
     Transfer {
         /// Chosen by the sender.
         id: AdminRequestId,
-        /// The node that is to lead.
+        /// The node that should become the leader.
         to: Option<NodeId>,
     },
     /// Change the membership. The answer is in [`Work::membership_changes`].
@@ -95,7 +95,8 @@ pub enum Input {
         /// When the sender stops waiting; may be [`Time::NEVER`].
         deadline: Time,
     },
-    /// The process of this peer has ended. This is only a hint.
+    /// The process of this peer has ended. This is only a hint, which lets a dead leader be
+    /// replaced sooner.
     PeerDown(NodeId),
     /// The node stops: everybody who waits is answered now. Ends the replica.
     Stop,
@@ -105,7 +106,7 @@ pub enum Input {
 /// the core, all of it may be carried out immediately, and in any order, except that writes keep
 /// the order of their ids.
 pub struct Work<R> {
-    /// To be made durable; answer with [`Input::Persisted`].
+    /// A write to make durable; answer with [`Input::Persisted`].
     pub write: Option<Write>,
     /// Messages that may be sent now.
     pub send: Vec<Message>,
@@ -128,7 +129,7 @@ pub struct Work<R> {
     pub transfers: Vec<(AdminRequestId, Result<NodeId, TransferFailure>)>,
     /// The results of changes of the membership: the position of the committed entry.
     pub membership_changes: Vec<(AdminRequestId, Result<LogPosition, MembershipFailure>)>,
-    /// Log messages.
+    /// Messages for the program's diagnostic log (not for the Raft log).
     pub notes: Vec<Note>,
     /// Why the state machine could not be restored from a snapshot on disk. The node has no state
     /// to serve and must stop. Reported once.
@@ -161,7 +162,7 @@ pub struct SnapshotJob {
 pub enum MembershipFailure {
     /// The change was refused before it reached the log.
     Refused(MembershipRefusal),
-    /// Another leader has committed something else in its place.
+    /// Another leader has committed a different entry in place of the change.
     NotApplied,
     /// The change may or may not be made, now or later.
     Unknown(UnknownCause),

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 use super::error::StorageError;
 
-/// How many bytes of a large file are written, or truncated, between two syncs. The sync of any
-/// other file may have to wait until all these bytes are on disk: 2 MiB take about a millisecond on
-/// a disk that writes 2 GB/s. A smaller value means more syncs, each of which may take milliseconds
-/// on a spinning disk. A larger value makes the log wait longer.
-pub(crate) const SLICE_BYTES: u64 = 2 << 20;
+/// How many bytes of a large file are written, or truncated, between two syncs. A sync of the log
+/// might have to wait until all these bytes are on disk, so this value limits that wait: 2 MiB take
+/// about a millisecond at 2 GB/s. A smaller value means more syncs, each of which may take
+/// milliseconds on a spinning disk.
+pub(crate) const BYTES_PER_SYNC: u64 = 2 << 20;
 
 /// The source for filling files with zeroes.
 static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
@@ -38,8 +38,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes the names in a folder durable (`""` is the data directory itself).
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
     /// Takes the exclusive lock `path` for this process until the guard is dropped, and writes
-    /// `note` into its file. When another process has the lock, the error kind is `WouldBlock`, and
-    /// its text is the note of that process.
+    /// `note` into its file. When another process has the lock, the error has the kind
+    /// `WouldBlock`, and the error's text is the note of that process.
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>>;
     /// The location of a file, for messages.
     fn describe(&self, path: &str) -> String;
@@ -105,15 +105,15 @@ pub trait DiskFile: Send {
     /// is synced at intervals, which also makes the caller's earlier writes to this file durable.
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
         let end = offset.saturating_add(bytes);
-        let (mut offset, mut unsynced) = (offset, 0);
+        let (mut offset, mut unsynced_bytes) = (offset, 0);
         while offset < end {
-            let part = (end - offset).min(ZEROES.len() as u64);
-            self.write_at(offset, &ZEROES[..part as usize])?;
-            offset += part;
-            unsynced += part;
-            if SLICE_BYTES <= unsynced {
+            let part_bytes = (end - offset).min(ZEROES.len() as u64);
+            self.write_at(offset, &ZEROES[..part_bytes as usize])?;
+            offset += part_bytes;
+            unsynced_bytes += part_bytes;
+            if BYTES_PER_SYNC <= unsynced_bytes {
                 self.sync()?;
-                unsynced = 0;
+                unsynced_bytes = 0;
             }
         }
         Ok(())
@@ -130,12 +130,12 @@ pub trait DiskFile: Send {
 
 /// A data directory on a real file system.
 ///
-/// `sync` is `fdatasync` on Linux. It may skip the file's timestamps, but not a changed length,
-/// because that is needed to read the data. On macOS the standard library uses `F_FULLFSYNC`,
-/// because `fsync` does not wait until the drive has written its cache.
+/// `sync` is `fdatasync` on Linux. That call does not have to write the file's timestamps, but it
+/// writes a changed length, which is needed to read the data. On macOS the standard library uses
+/// `F_FULLFSYNC`, because `fsync` does not wait until the drive has written its cache.
 ///
 /// All files share one disk, and a sync of the log must not wait behind a large file. So large
-/// files are filled and removed in slices, with a sync after each.
+/// files are filled and removed in steps of 2 MiB, with a sync after each step.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     root: PathBuf,
@@ -207,17 +207,17 @@ impl Disk for FileDisk {
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
         let file = self.path(path);
-        let mut left = fs::metadata(&file)?.len();
-        if left <= SLICE_BYTES {
+        let mut bytes_left = fs::metadata(&file)?.len();
+        if bytes_left <= BYTES_PER_SYNC {
             return fs::remove_file(file);
         }
         let temporary = self.path(&format!("{path}.tmp"));
         fs::rename(file, &temporary)?;
         self.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
         let file = OpenOptions::new().write(true).open(&temporary)?;
-        while SLICE_BYTES < left {
-            left -= SLICE_BYTES;
-            file.set_len(left)?;
+        while BYTES_PER_SYNC < bytes_left {
+            bytes_left -= BYTES_PER_SYNC;
+            file.set_len(bytes_left)?;
             file.sync_data()?;
         }
         fs::remove_file(temporary)
@@ -320,13 +320,13 @@ fn make_durable_dir(dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Files larger than `SLICE_BYTES` can be filled and removed, and no temporary file is left.
+    /// Files larger than `BYTES_PER_SYNC` can be filled and removed, and no temporary file is left.
     #[test]
     fn large_files_are_filled_and_removed_whole() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FileDisk::open(dir.path()).unwrap();
         disk.create_dir("snap").unwrap();
-        let bytes = 2 * SLICE_BYTES + 5;
+        let bytes = 2 * BYTES_PER_SYNC + 5;
         let mut file = disk.create("snap/large").unwrap();
         file.write_at(0, &[7; 9]).unwrap();
         file.write_zeroes(3, bytes - 3).unwrap();

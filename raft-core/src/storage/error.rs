@@ -1,5 +1,5 @@
-//! Why storage fails. Each text says what is wrong, where, and what to do about it. All errors
-//! except `NoSpace`, `Io` and `Poisoned` leave the disk unchanged.
+//! Why storage fails. Each error message says what is wrong, where, and what to do about it. All
+//! errors except `NoSpace`, `Io` and `Poisoned` leave the disk unchanged.
 
 use std::error::Error;
 use std::fmt;
@@ -93,7 +93,7 @@ pub enum StorageError {
         /// The newest format that this program knows.
         known: u32,
     },
-    /// The disk is full. Nothing acknowledged is lost; the operation may be tried again later.
+    /// The disk is full. Nothing acknowledged is lost; the operation can be retried later.
     NoSpace {
         /// The file that could not grow.
         file: String,
@@ -163,9 +163,9 @@ impl fmt::Display for StorageError {
             StorageError::Damage { .. } => write!(
                 f,
                 "{}. Nothing was changed; keep this data directory. If other nodes have the data, \
-                 a new one can take the place of this one. A single node can continue from a copy \
-                 of the whole directory that was made while it was stopped, or start empty with \
-                 another --data-dir",
+                 a new node can take the place of this one. If this is the only node, restore a \
+                 copy of the whole directory that was made while it was stopped, or start empty \
+                 with another --data-dir",
                 self.without_advice()
             ),
             StorageError::Locked { file, holder } => write!(

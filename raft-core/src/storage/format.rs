@@ -1,4 +1,4 @@
-//! The bytes of the write-ahead log. Pure functions that turn values into bytes, and bytes into
+//! The bytes of the write-ahead log. The functions here turn values into bytes, and bytes into
 //! values or a description of the damage. They never access a file. Whether a crash explains the
 //! damage is for `recovery` to decide.
 //!
@@ -11,19 +11,22 @@ use crc32fast::Hasher;
 use super::snapshot::FileOwner;
 use crate::types::{ClusterId, NodeId};
 
-/// Batches start at multiples of this, so that no write touches a block with acknowledged bytes.
+/// Batches start at multiples of this, so that a write never touches a disk block that holds an
+/// earlier, acknowledged batch.
 pub const PAGE: usize = 4096;
 /// The unit that a disk writes completely or not at all.
 pub const SECTOR: usize = 512;
 /// The format this program writes, and the newest it reads.
 pub const FORMAT: u32 = 1;
 /// Length of a batch header.
-pub const BATCH_HEAD: usize = 40;
+pub const BATCH_HEADER_BYTES: usize = 40;
 /// Length of a record's head, the fixed-size part before its payload.
-pub const RECORD_HEAD: usize = 32;
+pub const RECORD_HEADER_BYTES: usize = 32;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"raftkvWL";
 const BATCH_MAGIC: [u8; 4] = *b"BTCH";
+/// The offset of the checksum in a segment header.
+const SEGMENT_CRC_AT: usize = 60;
 
 /// The contents of a segment's first page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +50,8 @@ pub struct BatchHeader {
     pub length: u64,
     /// How many records follow.
     pub records: u32,
-    /// How many of its sectors contain only zeroes; the last sector is padded with zeroes.
+    /// How many of the batch's sectors contained only zeroes when it was written (the last sector
+    /// is padded with zeroes). If recovery finds more, sectors of the batch were lost.
     pub zero_sectors: u32,
     /// The header checksum (`crc`) of the previous batch.
     pub previous: u32,
@@ -78,8 +82,8 @@ pub enum RecordKind {
     SnapshotMark = 4,
     /// This segment ends here; the next one exists.
     Close = 5,
-    /// The first record of each segment. It contains the state of the log at that point; index and
-    /// term are those of the last entry before the segment.
+    /// The first record of each segment. It contains the current term, the vote and the newest
+    /// snapshots; index and term are those of the last entry before the segment.
     State = 6,
 }
 
@@ -160,21 +164,22 @@ impl SegmentHeader {
         let mut page = Vec::with_capacity(PAGE);
         page.extend_from_slice(&SEGMENT_MAGIC);
         page.extend_from_slice(&FORMAT.to_le_bytes());
+        // The feature bits; none are defined yet.
         page.extend_from_slice(&0u32.to_le_bytes());
         let FileOwner { cluster, node } = self.owner;
         for field in [cluster.0, node.0, self.sequence, self.length, self.salt] {
             page.extend_from_slice(&field.to_le_bytes());
         }
         page.resize(PAGE, 0);
-        let crc = crc_without_field(&page, 60);
-        page[60..64].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc_without_field(&page, SEGMENT_CRC_AT);
+        page[SEGMENT_CRC_AT..SEGMENT_CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         page
     }
 
     /// Decodes the first page of a segment, which must have [`PAGE`] bytes. The first 64 bytes have
     /// the same meaning in every format, so that a newer format is not mistaken for damage.
     pub fn decode(page: &[u8]) -> Result<SegmentHeader, HeaderError> {
-        assert_eq!(page.len(), PAGE, "a segment header is one page");
+        assert_eq!(page.len(), PAGE, "a segment header must be one page long");
         if page[..8] != SEGMENT_MAGIC {
             return Err(HeaderError::Damaged(Mismatch::new(
                 0,
@@ -182,9 +187,11 @@ impl SegmentHeader {
                 hex(&page[..8]),
             )));
         }
-        let (stored, computed) = (u32_at(page, 60), crc_without_field(page, 60));
+        let stored = u32_at(page, SEGMENT_CRC_AT);
+        let computed = crc_without_field(page, SEGMENT_CRC_AT);
         if stored != computed {
-            return Err(HeaderError::Damaged(crc_mismatch(60, stored, computed)));
+            let mismatch = crc_mismatch(SEGMENT_CRC_AT as u64, stored, computed);
+            return Err(HeaderError::Damaged(mismatch));
         }
         let (format, features) = (u32_at(page, 8), u32_at(page, 12));
         if format != FORMAT || features != 0 {
@@ -204,8 +211,8 @@ impl SegmentHeader {
 
 impl BatchHeader {
     /// How many bytes of the file the batch occupies: its length, rounded up to whole pages.
-    pub fn extent(&self) -> u64 {
-        up_to_page(self.length)
+    pub fn padded_length(&self) -> u64 {
+        round_up_to_page(self.length)
     }
 }
 
@@ -235,13 +242,13 @@ impl<P: AsRef<[u8]>> Record<P> {
 
     /// Its length in a batch, in bytes.
     pub fn length(&self) -> u64 {
-        (RECORD_HEAD + self.payload.as_ref().len()) as u64
+        (RECORD_HEADER_BYTES + self.payload.as_ref().len()) as u64
     }
 }
 
 /// The length of a batch of these records, without the zeroes up to the next page.
 pub fn batch_length<P: AsRef<[u8]>>(records: &[Record<P>]) -> u64 {
-    BATCH_HEAD as u64 + records.iter().map(Record::length).sum::<u64>()
+    BATCH_HEADER_BYTES as u64 + records.iter().map(Record::length).sum::<u64>()
 }
 
 /// Encodes the batch that begins at `offset` of its segment, padded to whole pages. Replaces the
@@ -254,16 +261,16 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     previous: u32,
     records: &[Record<P>],
 ) -> BatchHeader {
-    assert_eq!(offset % PAGE as u64, 0, "a batch starts on a page");
+    assert_eq!(offset % PAGE as u64, 0, "a batch must start at a page boundary");
     let length = batch_length(records);
     out.clear();
-    out.reserve(up_to_page(length) as usize);
-    out.resize(BATCH_HEAD, 0);
+    out.reserve(round_up_to_page(length) as usize);
+    out.resize(BATCH_HEADER_BYTES, 0);
     for record in records {
         encode_record(out, checksum, sequence, record);
     }
-    assert_eq!(out.len() as u64, length, "the batch has the computed length");
-    out.resize(up_to_page(length) as usize, 0);
+    assert_eq!(out.len() as u64, length, "the batch must have the computed length");
+    out.resize(round_up_to_page(length) as usize, 0);
 
     let count = u32::try_from(records.len()).expect("a batch of 2^32 records exceeds any memory");
     out[..4].copy_from_slice(&BATCH_MAGIC);
@@ -271,11 +278,11 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     out[16..24].copy_from_slice(&length.to_le_bytes());
     out[24..28].copy_from_slice(&count.to_le_bytes());
     out[32..36].copy_from_slice(&previous.to_le_bytes());
-    // The sector of the header is never all zero, so the two fields that are filled in below do not
-    // change this count.
-    let zero_sectors = zero_sectors(&out[..up_to_sector(length) as usize]);
+    // The first sector contains the magic bytes and is never all zero. So filling in the last two
+    // header fields below cannot change the number of zero sectors.
+    let zero_sectors = zero_sectors(&out[..round_up_to_sector(length) as usize]);
     out[28..32].copy_from_slice(&zero_sectors.to_le_bytes());
-    let crc = checksum.crc([offset, 0], &[&out[8..BATCH_HEAD]]);
+    let crc = checksum.crc([offset, 0], &[&out[8..BATCH_HEADER_BYTES]]);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
     BatchHeader { sequence, length, records: count, zero_sectors, previous, crc }
 }
@@ -296,7 +303,7 @@ fn encode_record<P: AsRef<[u8]>>(
     out.extend_from_slice(&record.term.to_le_bytes());
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&checksum.crc(position, &[payload]).to_le_bytes());
-    let crc = checksum.crc(position, &[&out[at..at + 4], &out[at + 8..at + RECORD_HEAD]]);
+    let crc = checksum.crc(position, &[&out[at..at + 4], &out[at + 8..at + RECORD_HEADER_BYTES]]);
     out[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
     out.extend_from_slice(payload);
 }
@@ -318,14 +325,14 @@ pub fn read_batch_header(
         return Err(Mismatch::new(offset, expected, hex(&sector[..4])));
     }
     let (stored, computed) =
-        (u32_at(sector, 4), checksum.crc([offset, 0], &[&sector[8..BATCH_HEAD]]));
+        (u32_at(sector, 4), checksum.crc([offset, 0], &[&sector[8..BATCH_HEADER_BYTES]]));
     if stored != computed {
         return Err(crc_mismatch(offset + 4, stored, computed));
     }
     let length = u64_at(sector, 16);
     let room = file.len() as u64 - offset;
-    if length < BATCH_HEAD as u64 || room < length {
-        let expected = format!("a batch of {BATCH_HEAD} to {room} bytes");
+    if length < BATCH_HEADER_BYTES as u64 || room < length {
+        let expected = format!("a batch of {BATCH_HEADER_BYTES} to {room} bytes");
         return Err(Mismatch::new(offset + 16, expected, length.to_string()));
     }
     Ok(Some(BatchHeader {
@@ -346,10 +353,10 @@ pub fn read_records<'a>(
     offset: u64,
     header: &BatchHeader,
 ) -> Result<Vec<Record<&'a [u8]>>, Mismatch> {
-    let batch = &file[offset as usize..(offset + header.extent()) as usize];
+    let batch = &file[offset as usize..(offset + header.padded_length()) as usize];
     let (written, padding) = batch.split_at(header.length as usize);
     let mut records = Vec::new();
-    let mut at = BATCH_HEAD;
+    let mut at = BATCH_HEADER_BYTES;
     while at < written.len() {
         let record = read_record(checksum, header.sequence, written, at)
             .map_err(|damage| Mismatch { offset: offset + damage.offset, ..damage })?;
@@ -376,7 +383,7 @@ fn read_record<'a>(
     at: usize,
 ) -> Result<Record<&'a [u8]>, Mismatch> {
     let position = [batch, at as u64];
-    let Some(head) = written.get(at..at + RECORD_HEAD) else {
+    let Some(head) = written.get(at..at + RECORD_HEADER_BYTES) else {
         let found = format!("{} bytes", written.len() - at);
         return Err(Mismatch::new(at as u64, "a record header of 32 bytes", found));
     };
@@ -390,7 +397,7 @@ fn read_record<'a>(
         return Err(Mismatch::new(at as u64, expected, head[0].to_string()));
     };
     let length = u32_at(head, 24) as usize;
-    let begin = at + RECORD_HEAD;
+    let begin = at + RECORD_HEADER_BYTES;
     let Some(payload) = begin.checked_add(length).and_then(|end| written.get(begin..end)) else {
         let expected = format!("at most {} bytes of payload", written.len() - begin);
         return Err(Mismatch::new(at as u64 + 24, expected, format!("{length}")));
@@ -419,12 +426,12 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Rounded up to whole pages.
-pub fn up_to_page(bytes: u64) -> u64 {
+pub fn round_up_to_page(bytes: u64) -> u64 {
     bytes.next_multiple_of(PAGE as u64)
 }
 
 /// Rounded up to whole sectors.
-pub fn up_to_sector(bytes: u64) -> u64 {
+pub fn round_up_to_sector(bytes: u64) -> u64 {
     bytes.next_multiple_of(SECTOR as u64)
 }
 

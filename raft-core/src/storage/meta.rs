@@ -55,7 +55,7 @@ pub struct DataDir {
     _lock: Box<dyn Send + Sync>,
 }
 
-/// The identity of a disk.
+/// The identity of the node that owns a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
     /// 64 random bits, created with the data directory.
@@ -75,8 +75,8 @@ impl DataDir {
     ///
     /// Fails if the directory is in use ([`StorageError::Locked`]), or if the stored node name is
     /// not `wanted_name` ([`StorageError::WrongName`]). Also fails if META is damaged, has a newer
-    /// format, or is missing although a log or a snapshot exists, and if a new name is empty or too
-    /// long.
+    /// format, or is missing although a log or a snapshot exists. A new name is refused if it is
+    /// empty or too long.
     pub fn open(
         disk: Arc<dyn Disk>,
         wanted_name: Option<&str>,
@@ -92,8 +92,8 @@ impl DataDir {
                 Meta::create(&name, random)
             }
         };
-        // Written again even if META existed: if the previous process died between the rename and
-        // its sync, the file may be only in the page cache.
+        // Write META even if it existed: if the previous process died between renaming the file and
+        // syncing the directory, the new name might be only in the page cache.
         meta.store(&*disk)?;
         Ok(DataDir { disk, meta, _lock: lock })
     }
@@ -103,7 +103,7 @@ impl DataDir {
         &self.disk
     }
 
-    /// The identity of the disk.
+    /// The identity of the node that owns this directory.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
@@ -146,7 +146,7 @@ impl Meta {
         bytes.map(|bytes| Meta::decode(&bytes, &disk.describe(META))).transpose()
     }
 
-    /// Makes this the META of the directory, durably: from then on every start finds it.
+    /// Durably stores this value as the file META of the directory.
     pub fn store(&self, disk: &dyn Disk) -> Result<(), StorageError> {
         disk.replace(META, &self.encode())
     }
@@ -250,7 +250,7 @@ fn lock_error(file: String, error: io::Error) -> StorageError {
     if error.kind() != io::ErrorKind::WouldBlock {
         return StorageError::io(file, "lock", error);
     }
-    // The holder may not have written its process id yet.
+    // The holder might not have written its process id yet.
     let holder = match error.to_string() {
         note if note.is_empty() => "another process".to_owned(),
         note => format!("process {note}"),

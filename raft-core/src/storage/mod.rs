@@ -39,7 +39,7 @@ use bytes::Bytes;
 
 use self::disk::Disk;
 use self::error::StorageError;
-use self::format::{BATCH_HEAD, Mismatch, RECORD_HEAD, Record, RecordKind};
+use self::format::{BATCH_HEADER_BYTES, Mismatch, RECORD_HEADER_BYTES, Record, RecordKind};
 use self::meta::Meta;
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT};
 use self::recovery::{ExaminedLog, choose_snapshot, examine};
@@ -53,9 +53,9 @@ use crate::write::{Recovered, SnapshotMeta, SnapshotWrite, Write};
 /// The settings for log files.
 #[derive(Clone, Debug)]
 pub struct StorageOptions {
-    /// The size of the first segment in bytes, a multiple of 4096 and at least 16 KiB. Default 4
-    /// MiB. With a smaller value the first segments fill up sooner. With a larger value a fresh
-    /// directory takes more space.
+    /// The size of the first segment (log file) in bytes, a multiple of 4096 and at least 16 KiB.
+    /// Default 4 MiB. With a smaller value the first segments fill up sooner. With a larger value a
+    /// fresh directory takes more space.
     pub segment_bytes_first: u64,
     /// Each segment is twice as large as the one before, up to this size in bytes. A segment
     /// exceeds this size only if a single batch would not fit otherwise. Default 64 MiB. A smaller
@@ -75,7 +75,7 @@ pub struct Storage {
     /// The job to remove obsolete files; kept here until the method `removal` returns it.
     pending_removal: Option<Removal>,
     /// Whether an error has made the disk's state unknown, so that all further writes are refused.
-    poisoned: bool,
+    is_poisoned: bool,
 }
 
 /// The result of successful writes: they are durable.
@@ -114,7 +114,13 @@ impl StorageOptions {
         let (first, max) = (self.segment_bytes_first, self.segment_bytes_max);
         assert!(16 << 10 <= first && first <= max, "segments need 16 KiB <= first <= max");
         assert_eq!((first % 4096, max % 4096), (0, 0), "segments are made of whole pages");
-        SegmentFactory { disk, owner, bytes_first: first, bytes_max: max, salts: self.seed }
+        SegmentFactory {
+            disk,
+            owner,
+            first_segment_bytes: first,
+            bytes_max: max,
+            salt_rng_state: self.seed,
+        }
     }
 }
 
@@ -177,8 +183,8 @@ impl Storage {
         disk: Arc<dyn Disk>,
         meta: &Meta,
     ) -> Result<(SnapshotStore, Recovered), StorageError> {
-        let snapshots = SnapshotStore::for_reading(disk.clone(), owner(meta));
-        let (_, recovered) = find_state(&*disk, &snapshots, owner(meta))?;
+        let snapshots = SnapshotStore::open_read_only(disk.clone(), owner(meta));
+        let (_, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner(meta))?;
         Ok((snapshots, recovered))
     }
 
@@ -196,8 +202,8 @@ impl Storage {
     ) -> Result<(Storage, Recovered), StorageError> {
         let owner = owner(meta);
         let factory = options.segment_factory(disk.clone(), owner);
-        let snapshots = SnapshotStore::for_reading(disk.clone(), owner);
-        let (examined, recovered) = find_state(&*disk, &snapshots, owner)?;
+        let snapshots = SnapshotStore::open_read_only(disk.clone(), owner);
+        let (examined, recovered) = read_log_and_snapshot(&*disk, &snapshots, owner)?;
 
         let snapshots = SnapshotStore::open(disk, owner)?;
         let mut state = examined.state.clone();
@@ -214,8 +220,9 @@ impl Storage {
         state
             .marked_snapshots
             .retain(|mark| mark.position.index <= newest.index && files.contains(&mark.position));
-        let mut storage = Storage { wal, snapshots, state, pending_removal: None, poisoned: false };
-        storage.prune();
+        let mut storage =
+            Storage { wal, snapshots, state, pending_removal: None, is_poisoned: false };
+        storage.plan_removal();
         Ok((storage, recovered))
     }
 
@@ -233,23 +240,23 @@ impl Storage {
         self.unless_poisoned(|storage| storage.write_all(writes))
     }
 
-    /// To be called when no write has come for a while: writes an empty batch, which proves that
-    /// the batch before it was synced. Without this proof the next start has to rewrite the last
-    /// segment.
+    /// Call this when no write has come for a while. It writes an empty batch, which proves to
+    /// recovery that the previous batch was synced (a batch is written only after that sync).
+    /// Without this proof the next start has to rewrite the last segment.
     pub fn seal_last_batch(&mut self) -> Result<(), StorageError> {
-        self.unless_poisoned(|storage| storage.wal.prove(storage.state.positions.last()))
+        self.unless_poisoned(|storage| storage.wal.prove_last_batch(storage.state.positions.last()))
     }
 
     /// The job to create the next segment, unless that segment or a job for it exists already. Run
-    /// it on another thread, then pass the result to [`Storage::adopt`]. If a job fails or is
-    /// dropped, another one is handed out.
+    /// the job on another thread, then pass the result to [`Storage::adopt`]. If a job fails or is
+    /// dropped, a later call returns a new job.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
-        if self.poisoned { None } else { self.wal.segment_job() }
+        if self.is_poisoned { None } else { self.wal.segment_job() }
     }
 
-    /// Accepts the segment that a job has created, for use when the current one is full.
-    pub fn adopt(&mut self, made: NewSegment) {
-        self.wal.adopt(made);
+    /// Accepts the segment that a job has created, for use when the current segment is full.
+    pub fn adopt(&mut self, segment: NewSegment) {
+        self.wal.adopt(segment);
     }
 
     /// The job to remove files that are no longer needed, if there are any. Pass it to a
@@ -277,14 +284,14 @@ impl Storage {
 
     fn unless_poisoned<T>(
         &mut self,
-        act: impl FnOnce(&mut Storage) -> Result<T, StorageError>,
+        operation: impl FnOnce(&mut Storage) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        if self.poisoned {
+        if self.is_poisoned {
             return Err(StorageError::Poisoned);
         }
-        act(self).inspect_err(|error| {
+        operation(self).inspect_err(|error| {
             if !matches!(error, StorageError::NoSpace { .. }) {
-                self.poisoned = true;
+                self.is_poisoned = true;
                 log::error!("the log accepts no writes until the process restarts: {error}");
             }
         })
@@ -293,10 +300,10 @@ impl Storage {
     fn write_all(&mut self, writes: &[Write]) -> Result<Written, StorageError> {
         // Make room first: if that fails, nothing has been written and the state is unchanged.
         self.wal.make_room(&self.state, batch_length_max(writes))?;
-        let mut refused = Vec::new();
+        let mut not_installed = Vec::new();
         let mut no_space = Vec::new();
         for write in writes {
-            self.write_snapshot_files(write, &mut refused, &mut no_space)?;
+            self.write_snapshot_files(write, &mut not_installed, &mut no_space)?;
         }
 
         let mut records =
@@ -304,21 +311,21 @@ impl Storage {
         if self.wal.is_segment_empty() {
             records.push(self.state.state_record().encode());
         }
-        let length_before = records.len();
+        let record_count_before = records.len();
         for write in writes {
-            self.add_records(write, &refused, &mut records);
+            self.add_records(write, &not_installed, &mut records);
         }
-        let (bytes, sync_took) = if length_before < records.len() {
+        let (bytes, sync_took) = if record_count_before < records.len() {
             self.wal.append(&records)?
         } else {
             (0, Duration::ZERO)
         };
         if records.iter().any(|record| record.kind == RecordKind::SnapshotMark) {
-            self.prune();
+            self.plan_removal();
         }
         Ok(Written {
             last: writes.last().map_or(WriteId::default(), |write| write.id),
-            install_failed: refused
+            install_failed: not_installed
                 .into_iter()
                 .map(|(_, position)| position)
                 .filter(|position| !no_space.contains(position))
@@ -331,12 +338,13 @@ impl Storage {
 
     /// Stores the snapshot chunks of a write and completes the snapshot files that it installs.
     /// This must happen before their marks are written. Adds snapshots that cannot be installed to
-    /// `refused`. A snapshot that does not fit on the disk is added to `no_space` and is not an
-    /// error: the records of the log, such as votes, are small and must not wait for it.
+    /// `not_installed`. A snapshot that does not fit on the disk is added to `no_space` and is not
+    /// an error: the records of the log, such as votes, are small and must not be held up by a
+    /// large snapshot.
     fn write_snapshot_files(
         &self,
         write: &Write,
-        refused: &mut Vec<(WriteId, LogPosition)>,
+        not_installed: &mut Vec<(WriteId, LogPosition)>,
         no_space: &mut Vec<LogPosition>,
     ) -> Result<(), StorageError> {
         for operation in &write.snapshots {
@@ -356,13 +364,13 @@ impl Storage {
                 }
                 SnapshotWrite::Install(meta) => match self.snapshots.finish_receive(meta) {
                     Err(ReceiveError::Storage(StorageError::NoSpace { .. })) => {
-                        refused.push((write.id, meta.position));
+                        not_installed.push((write.id, meta.position));
                         no_space.push(meta.position);
                     }
                     Err(ReceiveError::Storage(error)) => return Err(error),
                     Err(error) => {
                         log::warn!("snapshot {} is not installed: {error}", meta.position);
-                        refused.push((write.id, meta.position));
+                        not_installed.push((write.id, meta.position));
                     }
                     Ok(_) => {}
                 },
@@ -377,21 +385,22 @@ impl Storage {
     fn add_records(
         &mut self,
         write: &Write,
-        refused: &[(WriteId, LogPosition)],
+        not_installed: &[(WriteId, LogPosition)],
         records: &mut Vec<Record<Bytes>>,
     ) {
         let state = &mut self.state;
         for operation in &write.snapshots {
-            let (meta, installed) = match operation {
+            let (meta, is_from_leader) = match operation {
                 SnapshotWrite::Chunk { .. } => continue,
                 SnapshotWrite::Install(meta) => (meta, true),
                 SnapshotWrite::RecordInLog(meta) => (meta, false),
             };
-            if refused.contains(&(write.id, meta.position)) || is_marked_or_superseded(state, meta)
+            if not_installed.contains(&(write.id, meta.position))
+                || is_marked_or_superseded(state, meta)
             {
                 continue;
             }
-            let restarts_log = installed && state.positions.contradicts(meta.position);
+            let restarts_log = is_from_leader && state.positions.contradicts(meta.position);
             apply_and_encode(
                 state,
                 records,
@@ -401,7 +410,8 @@ impl Storage {
         if let Some(hard_state) = write.hard_state {
             apply_and_encode(state, records, LogRecord::HardState(hard_state));
         }
-        // An installed snapshot covers everything at or below the start of the log.
+        // An installed snapshot covers everything at or below the start of the log, so truncations
+        // and entries in that range are skipped.
         let start = state.positions.start().index;
         if let Some(first) = write.truncate_from
             && start < first
@@ -417,17 +427,17 @@ impl Storage {
 
     /// Finds the files that recovery no longer needs. The two newest snapshots are kept, as is the
     /// log after the older of the two.
-    fn prune(&mut self) {
+    fn plan_removal(&mut self) {
         let marked = &mut self.state.marked_snapshots;
         if marked.len() < SNAPSHOTS_KEPT {
             return;
         }
         marked.drain(..marked.len() - SNAPSHOTS_KEPT);
         let kept: Vec<LogPosition> = marked.iter().map(|mark| mark.position).collect();
-        let segments = self.wal.forget_below(kept[0]);
-        self.state.positions.forget(self.wal.start());
+        let segments = self.wal.forget_segments_through(kept[0]);
+        self.state.positions.forget_through(self.wal.start());
         let snapshots = self.snapshots.clone();
-        let removal = Removal { disk: self.wal.disk(), segments, snapshots, kept };
+        let removal = Removal { disk: self.wal.disk(), segments, snapshots, kept_snapshots: kept };
         self.pending_removal = Some(match self.pending_removal.take() {
             Some(earlier) => earlier.merge(removal),
             None => removal,
@@ -445,19 +455,19 @@ fn create_log(
     records: &[Record<Bytes>],
     kept: &[LogPosition],
 ) -> Result<(), StorageError> {
-    SnapshotStore::for_reading(disk.clone(), owner(meta)).remove_unmarked(kept)?;
+    SnapshotStore::open_read_only(disk.clone(), owner(meta)).remove_unmarked(kept)?;
     Wal::create(&mut options.segment_factory(disk, owner(meta)), records)
 }
 
 /// Reads the whole log, and finds the snapshot to start from. Changes nothing. The entries are
 /// moved into `Recovered`, so `ExaminedLog::entries` is empty.
-fn find_state(
+fn read_log_and_snapshot(
     disk: &dyn Disk,
     snapshots: &SnapshotStore,
     owner: FileOwner,
 ) -> Result<(ExaminedLog, Recovered), StorageError> {
     let mut examined = examine(disk, owner)?;
-    snapshots.refuse_foreign()?;
+    snapshots.refuse_foreign_files()?;
     let verify = |mark: &SnapshotMeta| snapshots.verify_marked(mark);
     let recovered = Recovered {
         hard_state: examined.state.hard_state,
@@ -468,7 +478,7 @@ fn find_state(
     Ok((examined, recovered))
 }
 
-/// Whether this snapshot, or a newer one, is marked already.
+/// Whether the log already has a mark for this snapshot or for a newer one.
 fn is_marked_or_superseded(state: &LogState, meta: &SnapshotMeta) -> bool {
     state.marked_snapshots.last().is_some_and(|newest| meta.position.index <= newest.position.index)
 }
@@ -480,9 +490,9 @@ fn apply_and_encode(state: &mut LogState, records: &mut Vec<Record<Bytes>>, reco
     records.push(record.encode());
 }
 
-/// The length of a batch of all records that these writes could produce.
+/// An upper bound for the length of the batch that these writes produce, in bytes.
 fn batch_length_max(writes: &[Write]) -> u64 {
-    let mut length = BATCH_HEAD as u64;
+    let mut length = BATCH_HEADER_BYTES as u64;
     let length_of = |record: LogRecord| record.encode().length();
     for write in writes {
         for operation in &write.snapshots {
@@ -496,7 +506,7 @@ fn batch_length_max(writes: &[Write]) -> u64 {
         length += truncation.map_or(0, length_of);
         for entry in &write.entries {
             length += match &entry.payload {
-                Payload::Command(command) => (RECORD_HEAD + command.len()) as u64,
+                Payload::Command(command) => (RECORD_HEADER_BYTES + command.len()) as u64,
                 _ => length_of(LogRecord::Entry(entry.clone())),
             };
         }

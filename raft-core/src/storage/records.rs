@@ -1,6 +1,6 @@
 //! The meaning of the records in the write-ahead log: each record as a value, and the state after
 //! replaying a sequence of records ([`LogState`]). The writer and recovery both maintain such a
-//! state, so that they cannot disagree. Never accesses a file.
+//! state, so that they interpret the records in the same way. This module never accesses a file.
 
 use bytes::Bytes;
 
@@ -51,7 +51,8 @@ pub(super) struct LogState {
 pub(super) struct LogPositions {
     /// The position before the first entry.
     start: LogPosition,
-    /// The first entry of each term, in order: one per term, however long the log.
+    /// The position of the first entry of each term, in order. The positions of all other entries
+    /// follow from these.
     term_starts: Vec<LogPosition>,
     /// The index of the last entry, or of `start`.
     last: Index,
@@ -142,22 +143,22 @@ fn encode_state(hard_state: &HardState, marked_snapshots: &[SnapshotMeta]) -> Ve
 }
 
 fn decode_state(last: LogPosition, payload: &[u8]) -> Result<LogRecord, Malformed> {
-    let short = || Malformed::new("a state record that ends early");
-    let (term, rest) = payload.split_first_chunk::<8>().ok_or_else(short)?;
-    let ([voted], rest) = rest.split_first_chunk::<1>().ok_or_else(short)?;
-    let (vote, mut rest) = rest.split_first_chunk::<8>().ok_or_else(short)?;
-    let vote = (*voted == 1).then(|| NodeId(u64::from_le_bytes(*vote)));
+    let too_short = || Malformed::new("a state record that ends early");
+    let (term, rest) = payload.split_first_chunk::<8>().ok_or_else(too_short)?;
+    let ([has_vote], rest) = rest.split_first_chunk::<1>().ok_or_else(too_short)?;
+    let (vote, mut rest) = rest.split_first_chunk::<8>().ok_or_else(too_short)?;
+    let vote = (*has_vote == 1).then(|| NodeId(u64::from_le_bytes(*vote)));
     let hard_state = HardState { term: Term(u64::from_le_bytes(*term)), vote };
     let mut marked_snapshots = Vec::new();
     while let Some((length, tail)) = rest.split_first_chunk::<4>() {
         let length = u32::from_le_bytes(*length) as usize;
-        let (meta, tail) = tail.split_at_checked(length).ok_or_else(short)?;
+        let (meta, tail) = tail.split_at_checked(length).ok_or_else(too_short)?;
         marked_snapshots.push(decode_snapshot_meta(meta)?);
         rest = tail;
     }
     match rest {
         [] => Ok(LogRecord::State { last, hard_state, marked_snapshots }),
-        _ => Err(short()),
+        _ => Err(too_short()),
     }
 }
 
@@ -280,8 +281,8 @@ impl LogPositions {
 
     fn append(&mut self, position: LogPosition) -> Result<(), Mismatch> {
         let last = self.last();
-        let follows = position.index.0.checked_sub(1) == Some(last.index.0);
-        if !follows || position.term < last.term {
+        let is_next_index = position.index.0.checked_sub(1) == Some(last.index.0);
+        if !is_next_index || position.term < last.term {
             return Err(Mismatch::new(0, format!("the entry after {last}"), position.to_string()));
         }
         if self.term_starts.is_empty() || last.term < position.term {
@@ -307,7 +308,7 @@ impl LogPositions {
     }
 
     /// Removes the positions up to and including `start`; later ones stay.
-    pub fn forget(&mut self, start: LogPosition) {
+    pub fn forget_through(&mut self, start: LogPosition) {
         if start.index <= self.start.index || self.contradicts(start) {
             return;
         }
@@ -368,17 +369,17 @@ mod tests {
     }
 
     #[test]
-    fn forgetting_keeps_what_is_above() {
+    fn forgetting_a_prefix_keeps_the_later_positions() {
         for start in 0..=5 {
             let whole = log_of(&[(1, 1), (2, 1), (3, 4), (4, 4), (5, 7)]);
-            let mut cut = whole.clone();
-            cut.forget(whole.at(Index(start)).expect("a known index"));
+            let mut trimmed = whole.clone();
+            trimmed.forget_through(whole.at(Index(start)).expect("a known index"));
             for index in start..7 {
-                assert_eq!(cut.at(Index(index)), whole.at(Index(index)), "start {start}");
+                assert_eq!(trimmed.at(Index(index)), whole.at(Index(index)), "start {start}");
             }
-            assert_eq!(cut.last(), whole.last());
-            cut.append(at(6, 7)).expect("entry 6 follows the last entry");
-            assert_eq!(cut.last(), at(6, 7));
+            assert_eq!(trimmed.last(), whole.last());
+            trimmed.append(at(6, 7)).expect("entry 6 follows the last entry");
+            assert_eq!(trimmed.last(), at(6, 7));
         }
     }
 }

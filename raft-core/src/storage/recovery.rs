@@ -1,4 +1,5 @@
-//! Reads the log at start and classifies every byte: acknowledged, torn by a crash, or damaged.
+//! Reads the log at start and classifies every byte: acknowledged, torn (only partly written before
+//! a crash), or damaged.
 //!
 //! *A batch is written only after the sync of the previous one has returned, so any sector written
 //! after batch n proves that batch n was synced.* Therefore only the last batch in the log can be
@@ -11,7 +12,7 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{
     BatchHeader, Mismatch, PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, is_zero,
-    read_batch_header, read_records, up_to_sector, zero_sectors,
+    read_batch_header, read_records, round_up_to_sector, zero_sectors,
 };
 use super::records::{LogRecord, LogState};
 use super::segment::{WAL_DIR, is_temporary, read_segment, segment_path, sequence_of};
@@ -23,8 +24,8 @@ use crate::write::SnapshotMeta;
 pub(super) struct ExaminedLog {
     /// The segments of the log, oldest first. The last one is called the *tail*.
     pub segments: Vec<SegmentInfo>,
-    /// A segment after the tail that was created and never written to.
-    pub unused: Option<SegmentHeader>,
+    /// The segment after the tail, if one was created in advance and never written to.
+    pub preallocated_next: Option<SegmentHeader>,
     /// The state after all records. It includes every snapshot mark (a record that names a durable
     /// snapshot), even if the snapshot has since been removed.
     pub state: LogState,
@@ -36,7 +37,7 @@ pub(super) struct ExaminedLog {
     /// The segment to which the next batch is written.
     pub tail: TailSegment,
     /// Files that a crash left unfinished.
-    pub leftovers: Vec<String>,
+    pub leftover_files: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +47,7 @@ pub(super) struct SegmentInfo {
     /// first record, the state record.
     pub previous_entry: LogPosition,
     /// The highest index of an entry in this segment; 0 when it has none.
-    pub highest: Index,
+    pub highest_index: Index,
 }
 
 pub(super) struct TailSegment {
@@ -57,16 +58,17 @@ pub(super) struct TailSegment {
     /// Where the next batch goes.
     pub end: u64,
     /// Whether the remains of a torn batch are at `end`.
-    pub torn: bool,
+    pub has_torn_batch: bool,
 }
 
-/// The last valid batch. It can be read, but nothing proves that its sync returned: its bytes may
-/// be only in the memory of the operating system.
+/// The last valid batch. The batch can be read, but no later batch proves that its sync returned.
+/// So its bytes might be only in the memory of the operating system.
 pub(super) enum UnprovenBatch {
     /// It contains no data (it is empty, or closes its segment), so the same bytes can safely be
     /// written to the same place again, and synced.
     WithoutData { sequence: u64, offset: u64, bytes: Vec<u8> },
-    /// It contains data and is in the tail, so the tail must be written to a new file.
+    /// It contains data and is in the tail, so the tail must be written to a new file. Rewriting
+    /// the batch in place could damage acknowledged data.
     WithData,
 }
 
@@ -75,7 +77,7 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
     let folder = disk.describe(WAL_DIR);
     let names = disk.list(WAL_DIR).map_err(disk.failed("list", WAL_DIR))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
-    let leftovers = names.into_iter().filter(|name| is_temporary(name)).collect();
+    let leftover_files = names.into_iter().filter(|name| is_temporary(name)).collect();
     let Some(first) = sequences.first() else {
         return Err(StorageError::damage(folder, 0, "at least one log segment", "none"));
     };
@@ -97,31 +99,36 @@ pub(super) fn examine(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedLog, 
             return Err(StorageError::damage(file, at, format!("the successor {expected}"), found));
         };
         let (header, bytes) = read_segment(disk, owner, sequence)?;
-        let mut segment =
-            TailSegment { header, bytes, batches: Vec::new(), end: PAGE as u64, torn: false };
-        let closed = replay.read(&mut segment).map_err(|damage| {
+        let mut segment = TailSegment {
+            header,
+            bytes,
+            batches: Vec::new(),
+            end: PAGE as u64,
+            has_torn_batch: false,
+        };
+        let is_closed = replay.read(&mut segment).map_err(|damage| {
             let file = disk.describe(&segment_path(sequence));
             StorageError::damage(file, damage.offset, damage.expected, damage.found)
         })?;
-        if !closed {
+        if !is_closed {
             break segment;
         }
     };
 
-    let unused = unused_segments(disk, owner, rest, &tail)?;
+    let preallocated_next = check_later_segments(disk, owner, rest, &tail)?;
     let Some((last_batch, unproven)) = replay.last_batch.zip(replay.unproven) else {
         let file = disk.describe(&segment_path(*first));
         return Err(StorageError::damage(file, PAGE as u64, "the first batch", "none"));
     };
     Ok(ExaminedLog {
         segments: replay.segments,
-        unused,
+        preallocated_next,
         state: replay.state.expect("the first batch begins with a state record"),
         entries: replay.entries,
         last_batch,
         unproven,
         tail,
-        leftovers,
+        leftover_files,
     })
 }
 
@@ -178,31 +185,32 @@ pub(super) fn choose_snapshot(
     }))
 }
 
-/// Checks that the segments after the tail were never written to. Otherwise the end of the tail is
-/// not the end of the log, and something in between was lost.
-fn unused_segments(
+/// Checks that the segments after the tail were never written to. If one was, the log does not end
+/// in the tail, so batches at the end of the tail were lost. Returns the header of the unused
+/// segment, if there is one.
+fn check_later_segments(
     disk: &dyn Disk,
     owner: FileOwner,
     later: impl Iterator<Item = u64>,
     tail: &TailSegment,
 ) -> Result<Option<SegmentHeader>, StorageError> {
-    let mut unused = None;
+    let mut preallocated_next = None;
     for sequence in later {
         let (header, bytes) = read_segment(disk, owner, sequence)?;
         let file = |sequence| disk.describe(&segment_path(sequence));
         if !is_zero(&bytes[PAGE..]) {
             let expected = format!("a batch, since {} is in use", file(sequence));
-            let found = if tail.torn { "a batch with missing sectors" } else { "zeroes" };
+            let found = if tail.has_torn_batch { "a batch with missing sectors" } else { "zeroes" };
             let tail = (file(tail.header.sequence), tail.end);
             return Err(StorageError::damage(tail.0, tail.1, expected, found));
         }
-        if unused.is_some() {
+        if preallocated_next.is_some() {
             let expected = "at most one segment that is not in use";
             return Err(StorageError::damage(file(sequence), 0, expected, "one more"));
         }
-        unused = Some(header);
+        preallocated_next = Some(header);
     }
-    Ok(unused)
+    Ok(preallocated_next)
 }
 
 #[derive(Default)]
@@ -217,15 +225,15 @@ struct Replay {
 }
 
 impl Replay {
-    /// Reads the batches of a segment, and fills in its `batches`, `end` and `torn`. Returns
-    /// whether it ends with a close record: then the log continues in the next segment.
+    /// Reads the batches of a segment, and fills in its `batches`, `end` and `has_torn_batch`.
+    /// Returns whether it ends with a close record: then the log continues in the next segment.
     fn read(&mut self, segment: &mut TailSegment) -> Result<bool, Mismatch> {
         let previous_entry =
             self.state.as_ref().map_or(LogPosition::ORIGIN, |state| state.positions.last());
         self.segments.push(SegmentInfo {
             header: segment.header,
             previous_entry,
-            highest: Index::ZERO,
+            highest_index: Index::ZERO,
         });
         let bytes = &segment.bytes;
         let checksum = SegmentChecksum::new(segment.header.salt);
@@ -234,12 +242,13 @@ impl Replay {
                 NextBatch::Batch(header, records) => (header, records),
                 NextBatch::End => break,
                 NextBatch::Torn => {
-                    segment.torn = true;
+                    segment.has_torn_batch = true;
                     break;
                 }
             };
-            let closes = self.add_batch(&segment.batches, segment.end, &records)?;
-            let extent = &bytes[segment.end as usize..(segment.end + header.extent()) as usize];
+            let closes_segment = self.add_batch(&segment.batches, segment.end, &records)?;
+            let extent =
+                &bytes[segment.end as usize..(segment.end + header.padded_length()) as usize];
             self.unproven = Some(if has_data(&records) {
                 UnprovenBatch::WithData
             } else {
@@ -249,8 +258,8 @@ impl Replay {
             self.last_batch = Some(header);
             self.last_offset = segment.end;
             segment.batches.push((segment.end, header));
-            segment.end += header.extent();
-            if closes {
+            segment.end += header.padded_length();
+            if closes_segment {
                 if let Some(stray) = bytes[segment.end as usize..].iter().position(|it| *it != 0) {
                     let at = segment.end + stray as u64;
                     return Err(Mismatch::new(at, "zeroes after the close record", "other bytes"));
@@ -277,8 +286,9 @@ impl Replay {
             // If another batch follows, the sector was lost: the next batch is written only after
             // the sync of this one.
             let mut later = (offset + PAGE as u64..file.len() as u64).step_by(PAGE);
-            let follows = |at: &u64| matches!(read_batch_header(checksum, file, *at), Ok(Some(_)));
-            return match later.find(follows) {
+            let has_batch_at =
+                |at: &u64| matches!(read_batch_header(checksum, file, *at), Ok(Some(_)));
+            return match later.find(has_batch_at) {
                 None => Ok(NextBatch::Torn),
                 Some(later) => {
                     let expected = format!("a batch, since one follows at {later}");
@@ -290,7 +300,8 @@ impl Replay {
         match read_records(checksum, file, offset, &header) {
             Ok(records) => Ok(NextBatch::Batch(header, records)),
             Err(damage) => {
-                let sectors = offset as usize..(offset + up_to_sector(header.length)) as usize;
+                let sectors =
+                    offset as usize..(offset + round_up_to_sector(header.length)) as usize;
                 let lacks_sectors = header.zero_sectors < zero_sectors(&file[sectors.clone()]);
                 let nothing_follows = is_zero(&file[sectors.end..]);
                 if lacks_sectors && nothing_follows { Ok(NextBatch::Torn) } else { Err(damage) }
@@ -298,7 +309,8 @@ impl Replay {
         }
     }
 
-    /// Checks that a batch refers to the one before it.
+    /// Checks that a batch has the next sequence number, and stores the checksum of the previous
+    /// batch.
     fn check_chain(&self, header: &BatchHeader, offset: u64) -> Result<(), Mismatch> {
         let Some(before) = self.last_batch else { return Ok(()) };
         let expected = (before.next_sequence(), before.crc);
@@ -310,7 +322,8 @@ impl Replay {
         Err(Mismatch::new(offset + 8, print(expected), print(found)))
     }
 
-    /// Adds the records of a batch. Returns whether it closes the segment.
+    /// Adds the records of a batch. `before` lists the earlier batches of its segment. Returns
+    /// whether the batch closes the segment.
     fn add_batch(
         &mut self,
         before: &[(u64, BatchHeader)],
@@ -323,17 +336,17 @@ impl Replay {
             let expected = "a segment that begins with a state record";
             return Err(Mismatch::new(offset, expected, "another record, or none"));
         }
-        let mut closes = false;
+        let mut closes_segment = false;
         for record in records {
             let record = LogRecord::decode(record)
                 .map_err(|malformed| Mismatch::new(offset, "a valid record", malformed.0))?;
-            closes |= record == LogRecord::Close;
+            closes_segment |= record == LogRecord::Close;
             self.add(record).map_err(|mismatch| Mismatch { offset, ..mismatch })?;
         }
-        if closes && has_data(records) {
+        if closes_segment && has_data(records) {
             return Err(Mismatch::new(offset, "only a close record", "other records as well"));
         }
-        Ok(closes)
+        Ok(closes_segment)
     }
 
     fn add(&mut self, record: LogRecord) -> Result<(), Mismatch> {
@@ -350,14 +363,14 @@ impl Replay {
         };
         state.add(&record)?;
         if let LogRecord::Entry(entry) = record {
-            segment.highest = segment.highest.max(entry.index());
+            segment.highest_index = segment.highest_index.max(entry.index());
             self.entries.push(entry);
             return Ok(());
         }
         // After a truncation, or when a new log begins, drop the entries that are no longer in the
         // log.
-        let left = state.positions.last().index.0 - state.positions.start().index.0;
-        self.entries.truncate(left as usize);
+        let entries_left = state.positions.last().index.0 - state.positions.start().index.0;
+        self.entries.truncate(entries_left as usize);
         Ok(())
     }
 }

@@ -17,28 +17,28 @@ pub struct Removal {
     /// Paths of log files, oldest first.
     pub(super) segments: Vec<String>,
     pub(super) snapshots: SnapshotStore,
-    /// The snapshots that are needed, oldest first; never empty. Snapshots newer than these are not
-    /// removed either: they may only be waiting for the log to record them.
-    pub(super) kept: Vec<LogPosition>,
+    /// The snapshots that are needed, oldest first; never empty. Newer snapshots are kept too: a
+    /// file may be complete while the log record that names it is not written yet.
+    pub(super) kept_snapshots: Vec<LogPosition>,
 }
 
 /// Carries out removals. A file that cannot be removed only takes up space, so the node goes on and
-/// tries again with the next job.
+/// tries to remove it again together with the next job.
 #[derive(Default)]
 pub struct FileRemover {
-    unfinished: Option<Removal>,
+    failed_job: Option<Removal>,
 }
 
 impl FileRemover {
     /// Removes the files, durably. May take a long time.
     pub fn run(&mut self, job: Removal) -> Result<(), StorageError> {
-        let mut job = match self.unfinished.take() {
+        let mut job = match self.failed_job.take() {
             Some(earlier) => earlier.merge(job),
             None => job,
         };
         let removed = job.remove();
         if removed.is_err() {
-            self.unfinished = Some(job);
+            self.failed_job = Some(job);
         }
         removed
     }
@@ -47,14 +47,15 @@ impl FileRemover {
 impl Removal {
     fn remove(&mut self) -> Result<(), StorageError> {
         while let Some(path) = self.segments.first() {
-            // One at a time, each durably, so that a crash leaves no gap in the log.
+            // Remove one segment at a time and sync the folder after each, so that a crash leaves
+            // no gap in the log.
             self.disk.remove_if_exists(path).map_err(self.disk.failed("remove", path))?;
             self.disk.sync_dir(WAL_DIR).map_err(self.disk.failed("sync", WAL_DIR))?;
             self.segments.remove(0);
         }
-        let newest = self.kept.last().expect("one snapshot is always kept");
+        let newest = self.kept_snapshots.last().expect("one snapshot is always kept");
         for position in self.snapshots.list()? {
-            if position.index < newest.index && !self.kept.contains(&position) {
+            if position.index < newest.index && !self.kept_snapshots.contains(&position) {
                 self.snapshots.remove(position)?;
             }
         }

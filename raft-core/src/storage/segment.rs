@@ -3,7 +3,7 @@
 //!
 //! A segment is filled with zeroes and synced under a temporary name before it is used. This lets
 //! recovery recognize a sector that was never written. It also means that the file never grows, so
-//! later syncs do not have to update its length. This file does not interpret the batches in a
+//! later syncs do not have to update its length. This module does not interpret the batches in a
 //! segment.
 
 use std::io;
@@ -17,7 +17,7 @@ use super::snapshot::FileOwner;
 /// The folder of the segments.
 pub const WAL_DIR: &str = "wal";
 
-/// A job that creates a segment. It may run on any thread, and may take a long time.
+/// A job that creates a segment. The job can run on any thread, and might take a long time.
 pub struct SegmentJob {
     pub(super) disk: Arc<dyn Disk>,
     /// A temporary name that no other file uses.
@@ -28,8 +28,8 @@ pub struct SegmentJob {
     pub(super) pending_guard: Arc<()>,
 }
 
-/// A segment that is ready for use. If a `SegmentJob` created it in advance, it still has a
-/// temporary name.
+/// A segment that is ready for use. If a `SegmentJob` created the file in advance, the file still
+/// has a temporary name.
 pub struct NewSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) path: String,
@@ -48,8 +48,8 @@ impl SegmentJob {
 }
 
 impl NewSegment {
-    /// A segment that has its final name already.
-    pub(super) fn named(file: Box<dyn DiskFile>, header: SegmentHeader) -> NewSegment {
+    /// Wraps a segment file that already has its final name, not a temporary one.
+    pub(super) fn with_final_name(file: Box<dyn DiskFile>, header: SegmentHeader) -> NewSegment {
         let path = segment_path(header.sequence);
         NewSegment { file, path, header, _pending_guard: Arc::default() }
     }
@@ -68,7 +68,7 @@ pub(super) fn write_segment(
     batches: &[u8],
 ) -> Result<Box<dyn DiskFile>, StorageError> {
     let used = (PAGE + batches.len()) as u64;
-    assert!(used <= header.length, "the batches fit into the segment");
+    assert!(used <= header.length, "the batches must fit into the segment");
     disk.remove_if_exists(path).map_err(disk.failed("create", path))?;
     let fill = || -> io::Result<Box<dyn DiskFile>> {
         let mut file = disk.create(path)?;

@@ -17,7 +17,7 @@ use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::format::{
     BatchHeader, PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, batch_length,
-    encode_batch, read_records, up_to_page,
+    encode_batch, read_records, round_up_to_page,
 };
 use super::records::{LogRecord, LogState};
 use super::recovery::{ExaminedLog, SegmentInfo, TailSegment, UnprovenBatch};
@@ -28,11 +28,12 @@ use crate::types::{Index, LogPosition, split_mix};
 pub(super) struct SegmentFactory {
     pub disk: Arc<dyn Disk>,
     pub owner: FileOwner,
-    pub bytes_first: u64,
+    /// The size of the first segment in bytes.
+    pub first_segment_bytes: u64,
     /// The largest size of a segment, unless a single batch needs more.
     pub bytes_max: u64,
     /// The state of the random generator for the salts of the segments' checksums.
-    pub salts: u64,
+    pub salt_rng_state: u64,
 }
 
 /// The log, open for writing.
@@ -45,13 +46,14 @@ pub(super) struct Wal {
     offset: u64,
     last_batch: BatchHeader,
     /// `false` while the last batch needs another batch after it to prove that it was synced. No
-    /// proof is needed if it contains no data, or if the log was just opened.
-    proven: bool,
+    /// proof is needed if the last batch contains no data, or if the log was just opened.
+    is_last_batch_proven: bool,
     next_segment: Option<NewSegment>,
-    /// Can be upgraded as long as a job for the next segment, or the segment it created, exists.
-    running_job: Weak<()>,
+    /// Tells whether the next segment is already being prepared. The matching `Arc` is held by the
+    /// `SegmentJob`, and afterwards by the `NewSegment` that the job has created.
+    job_guard: Weak<()>,
     /// How many jobs were handed out. Makes the names of their files unique.
-    jobs: u64,
+    job_count: u64,
     buffer: Vec<u8>,
 }
 
@@ -60,11 +62,17 @@ const BUFFER_BYTES_KEPT: usize = 8 << 20;
 
 impl SegmentFactory {
     fn header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
-        SegmentHeader { owner: self.owner, sequence, length, salt: split_mix(&mut self.salts) }
+        SegmentHeader {
+            owner: self.owner,
+            sequence,
+            length,
+            salt: split_mix(&mut self.salt_rng_state),
+        }
     }
 
-    /// Creates a segment with these batches and its final name, durably. It appears completely or
-    /// not at all, and replaces any file with that name.
+    /// Durably creates a segment that contains these batches. The file is written under a temporary
+    /// name and then renamed, so it appears completely or not at all. An existing segment with the
+    /// same number is replaced.
     fn create_segment(
         &self,
         header: &SegmentHeader,
@@ -116,8 +124,9 @@ impl Wal {
         }
         // An empty second batch proves that the first one was synced. They can be written together,
         // because the file gets its final name only after the sync.
-        let length =
-            factory.bytes_first.max(segment_length_for(batch_length(records)) + PAGE as u64);
+        let length = factory
+            .first_segment_bytes
+            .max(segment_length_for(batch_length(records)) + PAGE as u64);
         let header = factory.header(1, length);
         let mut encoder = BatchEncoder::new(&header);
         encoder.add_batch(1, 0, records);
@@ -129,8 +138,9 @@ impl Wal {
     /// Opens a log that was examined and is not damaged: makes sure that its end is durable, and
     /// removes unfinished files.
     pub fn open(mut factory: SegmentFactory, examined: ExaminedLog) -> Result<Wal, StorageError> {
-        let ExaminedLog { mut segments, unused, tail, unproven, leftovers, .. } = examined;
-        for name in leftovers {
+        let ExaminedLog { mut segments, preallocated_next, tail, unproven, leftover_files, .. } =
+            examined;
+        for name in leftover_files {
             let path = format!("{WAL_DIR}/{name}");
             factory.disk.remove_if_exists(&path).map_err(factory.disk.failed("remove", &path))?;
         }
@@ -140,13 +150,13 @@ impl Wal {
             let rewritten = file.write_at(offset, &bytes).and_then(|()| file.sync());
             rewritten.map_err(|error| factory.failure(&segment_path(sequence), "sync", error))?;
         }
-        // The names of the segments can be read, but are not necessarily durable yet.
+        // Sync the folder: the names of the segments are visible, but might not be durable yet.
         factory.sync_dir()?;
 
         let mut end = tail.end;
         let mut last_batch = examined.last_batch;
-        let file = if has_unproven_data || tail.torn {
-            let (header, batches, last) = encode_again(&mut factory, &tail);
+        let file = if has_unproven_data || tail.has_torn_batch {
+            let (header, batches, last) = reencode_tail(&mut factory, &tail);
             end = PAGE as u64 + batches.len() as u64;
             last_batch = last.unwrap_or(last_batch);
             let info = segments.last_mut().expect("the tail is one of the segments");
@@ -155,8 +165,10 @@ impl Wal {
         } else {
             factory.open(tail.header.sequence)?
         };
-        let next_segment = match unused {
-            Some(header) => Some(NewSegment::named(factory.open(header.sequence)?, header)),
+        let next_segment = match preallocated_next {
+            Some(header) => {
+                Some(NewSegment::with_final_name(factory.open(header.sequence)?, header))
+            }
             None => None,
         };
         let header = segments.last().expect("a log has at least one segment").header;
@@ -167,10 +179,10 @@ impl Wal {
             checksum: SegmentChecksum::new(header.salt),
             offset: end,
             last_batch,
-            proven: true,
+            is_last_batch_proven: true,
             next_segment,
-            running_job: Weak::new(),
-            jobs: 0,
+            job_guard: Weak::new(),
+            job_count: 0,
             buffer: Vec::new(),
         })
     }
@@ -178,18 +190,18 @@ impl Wal {
     /// Makes sure that a batch of this length fits into the current segment, if need be by
     /// switching to the next one. If it fails with `NoSpace`, the log is unchanged.
     pub fn make_room(&mut self, state: &LogState, length: u64) -> Result<(), StorageError> {
-        let end = self.offset + up_to_page(length) + PAGE as u64;
+        let end = self.offset + round_up_to_page(length) + PAGE as u64;
         if !self.is_segment_empty() && end <= self.current().length {
             return Ok(());
         }
-        let needed = segment_length_for(length + state.state_record().encode().length());
+        let needed_bytes = segment_length_for(length + state.state_record().encode().length());
         if !self.is_segment_empty() {
-            self.ensure_next_segment(needed)?;
-            return self.roll(state.positions.last());
+            self.ensure_next_segment(needed_bytes)?;
+            return self.switch_segment(state.positions.last());
         }
-        if self.current().length < needed {
+        if self.current().length < needed_bytes {
             // The current segment is still empty, so a larger one can replace it.
-            let header = self.factory.header(self.current().sequence, needed);
+            let header = self.factory.header(self.current().sequence, needed_bytes);
             self.file = self.factory.create_segment(&header, &[])?;
             self.checksum = SegmentChecksum::new(header.salt);
             self.segments.last_mut().expect("there is always a segment").header = header;
@@ -197,7 +209,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends a batch and syncs it. There must be room for it. In an empty segment its first
+    /// Appends a batch and syncs it; call `make_room` first. In an empty segment the batch's first
     /// record must be the state record. Returns the size of the batch in the file, and how long the
     /// sync took.
     pub fn append(&mut self, records: &[Record<Bytes>]) -> Result<(u64, Duration), StorageError> {
@@ -205,30 +217,31 @@ impl Wal {
         let entries = records.iter().filter(|record| record.kind == RecordKind::Entry);
         let highest = entries.map(|record| Index(record.index)).max();
         let info = self.segments.last_mut().expect("there is always a segment");
-        info.highest = info.highest.max(highest.unwrap_or_default());
-        self.proven = records.is_empty();
-        Ok((self.last_batch.extent(), sync_took))
+        info.highest_index = info.highest_index.max(highest.unwrap_or_default());
+        self.is_last_batch_proven = records.is_empty();
+        Ok((self.last_batch.padded_length(), sync_took))
     }
 
     /// Writes an empty batch, unless the last batch is already known to be synced. `last` is the
     /// last entry of the log.
-    pub fn prove(&mut self, last: LogPosition) -> Result<(), StorageError> {
-        if self.proven {
+    pub fn prove_last_batch(&mut self, last: LogPosition) -> Result<(), StorageError> {
+        if self.is_last_batch_proven {
             return Ok(());
         }
         if self.offset + 2 * PAGE as u64 <= self.current().length {
             return self.append(&[]).map(drop);
         }
-        // There is only room for the close record. It too proves that the last batch was synced.
-        if self.next_segment.is_some() { self.roll(last) } else { Ok(()) }
+        // There is only room for the close record, which ends the segment. That record also proves
+        // that the last batch was synced.
+        if self.next_segment.is_some() { self.switch_segment(last) } else { Ok(()) }
     }
 
-    /// Forgets the oldest segments, as long as they contain no entry above `position`. Returns
-    /// their paths, oldest first: they must be removed in this order.
-    pub fn forget_below(&mut self, position: LogPosition) -> Vec<String> {
+    /// Forgets the oldest segments, up to the first one that contains an entry above `position`.
+    /// Returns their paths, oldest first: they must be removed in this order.
+    pub fn forget_segments_through(&mut self, position: LogPosition) -> Vec<String> {
         // The last segment is still being written.
         let older = &self.segments[..self.segments.len() - 1];
-        let unneeded = older.iter().take_while(|info| info.highest <= position.index).count();
+        let unneeded = older.iter().take_while(|info| info.highest_index <= position.index).count();
         let unneeded = self.segments.drain(..unneeded);
         unneeded.map(|info| segment_path(info.header.sequence)).collect()
     }
@@ -236,14 +249,14 @@ impl Wal {
     /// Returns a job that creates the next segment, unless that segment or a job for it exists
     /// already.
     pub fn segment_job(&mut self) -> Option<SegmentJob> {
-        if self.next_segment.is_some() || self.running_job.upgrade().is_some() {
+        if self.next_segment.is_some() || self.job_guard.upgrade().is_some() {
             return None;
         }
         let pending_guard = Arc::new(());
-        self.running_job = Arc::downgrade(&pending_guard);
-        self.jobs += 1;
+        self.job_guard = Arc::downgrade(&pending_guard);
+        self.job_count += 1;
         let header = self.next_header(0);
-        let path = format!("{WAL_DIR}/ahead-{}.tmp", self.jobs);
+        let path = format!("{WAL_DIR}/ahead-{}.tmp", self.job_count);
         Some(SegmentJob { disk: self.factory.disk.clone(), path, header, pending_guard })
     }
 
@@ -284,7 +297,7 @@ impl Wal {
     }
 
     /// Switches to the next segment, which must exist. `previous_entry` is the log's last entry.
-    fn roll(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
+    fn switch_segment(&mut self, previous_entry: LogPosition) -> Result<(), StorageError> {
         let next = self.next_segment.take();
         let next = next.expect("the next segment is created before switching to it");
         // The next segment needs its final name, durably, before the close record says that it
@@ -301,28 +314,29 @@ impl Wal {
         self.checksum = SegmentChecksum::new(next.header.salt);
         self.offset = PAGE as u64;
         // The close record needs no proof: it contains no data that could be lost.
-        self.proven = true;
+        self.is_last_batch_proven = true;
         self.segments.push(SegmentInfo {
             header: next.header,
             previous_entry,
-            highest: Index::ZERO,
+            highest_index: Index::ZERO,
         });
         Ok(())
     }
 
-    /// Creates the next segment now, unless there is one of at least this size.
+    /// Creates the next segment now, unless it exists already and has at least this size.
     fn ensure_next_segment(&mut self, bytes: u64) -> Result<(), StorageError> {
-        if let Some(small) = self.next_segment.take_if(|next| next.header.length < bytes)
-            && small.is_temporary()
+        if let Some(too_small) = self.next_segment.take_if(|next| next.header.length < bytes)
+            && too_small.is_temporary()
         {
             let disk = &self.factory.disk;
-            disk.remove_if_exists(&small.path).map_err(disk.failed("remove", &small.path))?;
+            disk.remove_if_exists(&too_small.path)
+                .map_err(disk.failed("remove", &too_small.path))?;
         }
         if self.next_segment.is_none() {
             let header = self.next_header(bytes);
             // This also replaces a segment that is too small, if it already has the final name.
             let file = self.factory.create_segment(&header, &[])?;
-            self.next_segment = Some(NewSegment::named(file, header));
+            self.next_segment = Some(NewSegment::with_final_name(file, header));
         }
         Ok(())
     }
@@ -331,9 +345,9 @@ impl Wal {
     /// `bytes_max`, but has at least `bytes_min` bytes.
     fn next_header(&mut self, bytes_min: u64) -> SegmentHeader {
         let SegmentHeader { sequence, length, .. } = *self.current();
-        let SegmentFactory { bytes_first, bytes_max, .. } = self.factory;
-        let doubled = (2 * length).min(bytes_max).max(bytes_first).max(bytes_min);
-        self.factory.header(sequence + 1, up_to_page(doubled))
+        let SegmentFactory { first_segment_bytes, bytes_max, .. } = self.factory;
+        let doubled = (2 * length).min(bytes_max).max(first_segment_bytes).max(bytes_min);
+        self.factory.header(sequence + 1, round_up_to_page(doubled))
     }
 
     /// Writes and syncs one batch. Returns how long the sync took.
@@ -342,15 +356,15 @@ impl Wal {
         let previous = self.last_batch.crc;
         let (buffer, offset) = (&mut self.buffer, self.offset);
         let header = encode_batch(buffer, &self.checksum, offset, sequence, previous, records);
-        let end = self.offset + header.extent();
-        assert!(end <= self.current().length, "a batch stays inside its segment");
+        let end = self.offset + header.padded_length();
+        assert!(end <= self.current().length, "a batch must fit into its segment");
 
         let written = self.file.write_at(self.offset, &self.buffer);
         written.map_err(|error| self.failure("write", error))?;
-        let begun = Instant::now();
+        let sync_started_at = Instant::now();
         let synced = self.file.sync();
         synced.map_err(|error| self.failure("sync", error))?;
-        let sync_took = begun.elapsed();
+        let sync_took = sync_started_at.elapsed();
 
         self.offset = end;
         self.last_batch = header;
@@ -370,17 +384,18 @@ impl Wal {
 
 /// The length of a segment that has room for a batch of this length and for the close record.
 fn segment_length_for(batch_length: u64) -> u64 {
-    PAGE as u64 + up_to_page(batch_length) + PAGE as u64
+    PAGE as u64 + round_up_to_page(batch_length) + PAGE as u64
 }
 
 /// Encodes the valid batches of the tail (the last used segment) again with a new salt, for a file
 /// that replaces the tail. Adds an empty batch as proof that they were synced. Returns the new
 /// segment header, the encoded batches, and the header of the last one.
-fn encode_again(
+fn reencode_tail(
     factory: &mut SegmentFactory,
     tail: &TailSegment,
 ) -> (SegmentHeader, Vec<u8>, Option<BatchHeader>) {
-    // Room for the empty batch and for the close record: a full segment grows by a page.
+    // Leave room for the empty batch and for the close record. If the segment was full, it grows by
+    // a page.
     let length = tail.header.length.max(tail.end + 2 * PAGE as u64);
     let header = factory.header(tail.header.sequence, length);
     let checksum = SegmentChecksum::new(tail.header.salt);

@@ -34,7 +34,7 @@ struct NetworkState {
 }
 
 impl NetworkState {
-    fn delivers(&self, from: NodeId, to: NodeId) -> bool {
+    fn can_deliver(&self, from: NodeId, to: NodeId) -> bool {
         !(self.cut.contains(&(from, to))
             || self.isolated.contains(&from)
             || self.isolated.contains(&to))
@@ -138,12 +138,12 @@ impl Transport for InMemoryTransport {
         }
         for (to, messages) in outgoing {
             let state = lock(&self.network.shared);
-            let reached: Vec<Message> =
-                messages.into_iter().filter(|m| state.delivers(m.from, to)).collect();
+            let deliverable: Vec<Message> =
+                messages.into_iter().filter(|m| state.can_deliver(m.from, to)).collect();
             let node = state.nodes.get(&to).cloned();
             drop(state);
             if let Some(node) = node {
-                node.receive(reached);
+                node.receive(deliverable);
             }
         }
     }
@@ -174,18 +174,18 @@ impl MemberTransport for InMemoryTransport {
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
         let state = lock(&self.network.shared);
-        let ends = state.listeners.get(&self.address).zip(state.listeners.get(address));
-        let ends = ends.filter(|(from, to)| state.delivers(from.id(), to.id()));
-        let Some((from, node)) = ends.map(|(from, to)| (from.id(), Arc::clone(to))) else {
+        let endpoints = state.listeners.get(&self.address).zip(state.listeners.get(address));
+        let endpoints = endpoints.filter(|(from, to)| state.can_deliver(from.id(), to.id()));
+        let Some((from, node)) = endpoints.map(|(from, to)| (from.id(), Arc::clone(to))) else {
             return Err(RequestError::NotSent(format!("no node can be reached at {address}")));
         };
         drop(state);
         let (to, (sender, answer)) = (node.id(), mpsc::channel());
         // Answer on a separate thread, so that we can time out. A late answer is discarded.
-        let answering = thread::Builder::new().spawn(move || sender.send(node.answer(request)));
-        answering.map_err(|error| RequestError::NotSent(error.to_string()))?;
+        let answer_thread = thread::Builder::new().spawn(move || sender.send(node.answer(request)));
+        answer_thread.map_err(|error| RequestError::NotSent(error.to_string()))?;
         let answer = answer.recv_timeout(timeout).ok();
-        let answer = answer.filter(|_| lock(&self.network.shared).delivers(to, from));
+        let answer = answer.filter(|_| lock(&self.network.shared).can_deliver(to, from));
         answer.ok_or_else(|| RequestError::NoAnswer(format!("no answer within {timeout:?}")))
     }
 

@@ -3,8 +3,8 @@
 //!
 //! # Writing your own
 //!
-//! For TLS, QUIC or the RPC system that your program has already, implement [`MemberTransport`], and
-//! run [`conformance::check_member_transport`] in a test. A transport carries two things:
+//! For TLS, QUIC or the RPC system that your program has already, implement [`MemberTransport`],
+//! and run [`conformance::check_member_transport`] in a test. A transport carries two things:
 //!
 //! Raft **messages** ([`Transport::send`], [`Endpoint::receive`]). Encode them with
 //! [`encode_frame`](crate::codec::encode_frame), and decode them with
@@ -64,8 +64,8 @@ pub trait Transport: Send + 'static {
     ///
     /// Pass messages from peers to [`Endpoint::receive`], or, if the node was started with
     /// [`Node::start`](crate::node::Node::start), to
-    /// [`Handle::receive`](crate::node::Handle::receive). That call may in turn call `send`, so it
-    /// must not be made while holding a lock that `send` takes.
+    /// [`Handle::receive`](crate::node::Handle::receive). `receive` might in turn call `send`, so
+    /// do not hold a lock that `send` takes while you call `receive`.
     fn send(&mut self, messages: Vec<Message>);
 }
 
@@ -111,7 +111,7 @@ pub trait Endpoint: Send + Sync {
     /// call [`Transport::send`].
     fn receive(&self, messages: Vec<Message>);
 
-    /// Answers a request of another node. This may block for some seconds.
+    /// Answers a request of another node. This call can block for some seconds.
     fn answer(&self, request: Bytes) -> Bytes;
 
     /// Reports that the process of `peer` has ended: the connection to it broke, *and* a new one
@@ -125,7 +125,7 @@ pub trait Endpoint: Send + Sync {
 pub enum RequestError {
     /// The other node has not received the request, and never will.
     NotSent(String),
-    /// The other node may have received the request.
+    /// The other node might have received the request.
     NoAnswer(String),
 }
 

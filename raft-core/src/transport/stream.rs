@@ -15,7 +15,7 @@
 //! TCP may take minutes to notice that a peer is gone, and just as long to resume sending after a
 //! network outage. Streams notice a lost peer sooner, because a working peer answers heartbeats,
 //! pre-votes and read index requests promptly. If no answer comes for some time, the node closes
-//! both streams and opens new ones ([`Outgoing::lost_at`]).
+//! both streams and opens new ones ([`Outgoing::answer_deadline`]).
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -34,7 +34,7 @@ pub enum StreamKind {
     /// Votes, heartbeats and read indexes. They are small, and the thread that reads them never
     /// waits.
     Control,
-    /// Appends. The thread that reads them may wait for the disk before it continues.
+    /// Appends. The thread that reads them might wait for the disk before it continues.
     Log,
 }
 
@@ -70,7 +70,7 @@ pub struct Outgoing {
     /// When we began waiting for an answer to a heartbeat, pre-vote or read index request.
     unanswered_since: Option<Time>,
     /// The heartbeat whose answer will measure the round trip: its id, and when it was queued.
-    heartbeat: Option<(u64, Time)>,
+    timed_heartbeat: Option<(u64, Time)>,
     round_trip: Option<Duration>,
 }
 
@@ -83,12 +83,12 @@ pub struct Incoming {
     decoder: FrameDecoder,
     buffer: BytesMut,
     /// Whether the buffer was enlarged for a large frame. Such a buffer is freed once empty.
-    is_large: bool,
+    is_buffer_large: bool,
 }
 
-/// About how many bytes are encoded at a time. Enough for one write, but not the whole queue, so
-/// that a newer heartbeat can still replace a queued heartbeat.
-const ENCODE_BYTES: usize = 256 << 10;
+/// About how many bytes are encoded at a time. This is enough for one write. The rest of the queue
+/// is not encoded yet, so that a newer heartbeat can still replace a queued one.
+const ENCODE_AHEAD_BYTES: usize = 256 << 10;
 
 /// The minimum room for the next read.
 const READ_BYTES: usize = 64 << 10;
@@ -134,9 +134,9 @@ impl StreamKind {
 }
 
 impl Outgoing {
-    /// Creates an empty queue that holds up to `queue_bytes_max` bytes. While it is empty, it
-    /// accepts a message of any size. The connection counts as lost when a heartbeat, pre-vote or
-    /// read index request stays unanswered for `answer_timeout`.
+    /// Creates an empty queue that holds up to `queue_bytes_max` bytes. An empty queue accepts a
+    /// message of any size. The connection counts as lost when a heartbeat, pre-vote or read index
+    /// request stays unanswered for `answer_timeout`.
     pub fn new(cluster: ClusterId, queue_bytes_max: u64, answer_timeout: Duration) -> Outgoing {
         Outgoing {
             cluster,
@@ -146,7 +146,7 @@ impl Outgoing {
             encoded: FrameBuffer::default(),
             answer_timeout,
             unanswered_since: None,
-            heartbeat: None,
+            timed_heartbeat: None,
             round_trip: None,
         }
     }
@@ -164,7 +164,7 @@ impl Outgoing {
         }
         match message.body {
             Body::Heartbeat { .. } => {
-                self.heartbeat.get_or_insert((message.id, now));
+                self.timed_heartbeat.get_or_insert((message.id, now));
                 self.unanswered_since.get_or_insert(now);
             }
             Body::PreVote { .. } | Body::ReadIndex => {
@@ -189,7 +189,7 @@ impl Outgoing {
 
     /// The bytes to write next, in order; empty when everything is written.
     pub fn slices(&mut self) -> Vec<IoSlice<'_>> {
-        while self.encoded.len() < ENCODE_BYTES
+        while self.encoded.len() < ENCODE_AHEAD_BYTES
             && let Some(message) = self.queue.pop_front()
         {
             self.queue_bytes -= message_size(&message);
@@ -206,14 +206,14 @@ impl Outgoing {
     /// Call this when a connection has opened. Restarts the answer timeout, if it is running.
     pub fn on_connect(&mut self, now: Time) {
         self.unanswered_since = self.unanswered_since.map(|_| now);
-        self.heartbeat = self.heartbeat.map(|(id, _)| (id, now));
+        self.timed_heartbeat = self.timed_heartbeat.map(|(id, _)| (id, now));
     }
 
     /// Call this for each message from the peer on this stream. Clears the answer timeout.
     pub fn on_message(&mut self, now: Time, message: &Message) {
         self.unanswered_since = None;
         if matches!(message.body, Body::HeartbeatReply { .. })
-            && let Some((_, sent)) = self.heartbeat.take_if(|(id, _)| *id <= message.id)
+            && let Some((_, sent)) = self.timed_heartbeat.take_if(|(id, _)| *id <= message.id)
         {
             let took = now.since(sent);
             // An exponential moving average: the new value has a weight of 1/8.
@@ -223,7 +223,7 @@ impl Outgoing {
 
     /// When the connection will be considered lost, unless the peer sends something first.
     /// `Time::NEVER` if no answer is outstanding.
-    pub fn lost_at(&self) -> Time {
+    pub fn answer_deadline(&self) -> Time {
         self.unanswered_since.map_or(Time::NEVER, |since| since + self.answer_timeout)
     }
 
@@ -240,7 +240,7 @@ impl Outgoing {
         self.queue_bytes = 0;
         self.encoded.clear();
         self.unanswered_since = None;
-        self.heartbeat = None;
+        self.timed_heartbeat = None;
         dropped
     }
 
@@ -262,7 +262,7 @@ impl Incoming {
         frame_bytes_max: usize,
     ) -> Incoming {
         let decoder = FrameDecoder::new(frame_bytes_max);
-        Incoming { link, kind, traffic, decoder, buffer: BytesMut::new(), is_large: false }
+        Incoming { link, kind, traffic, decoder, buffer: BytesMut::new(), is_buffer_large: false }
     }
 
     /// The sender and the receiver.
@@ -273,7 +273,7 @@ impl Incoming {
     /// The buffer to which received bytes have to be appended. It has room for at least 64 KiB.
     pub fn buffer(&mut self) -> &mut BytesMut {
         let missing = self.decoder.missing(&self.buffer);
-        self.is_large |= KEPT_BUFFER_BYTES_MAX < missing;
+        self.is_buffer_large |= KEPT_BUFFER_BYTES_MAX < missing;
         self.buffer.reserve(missing.clamp(READ_BYTES, RESERVED_BYTES_MAX));
         &mut self.buffer
     }
@@ -285,7 +285,7 @@ impl Incoming {
     /// rest of the stream is then unusable.
     pub fn take_message(&mut self) -> Result<Option<Message>, Malformed> {
         let Some((cluster, message)) = self.decoder.decode(&mut self.buffer)? else {
-            if self.buffer.is_empty() && std::mem::take(&mut self.is_large) {
+            if self.buffer.is_empty() && std::mem::take(&mut self.is_buffer_large) {
                 self.buffer = BytesMut::new();
             }
             return Ok(None);
@@ -424,19 +424,27 @@ mod tests {
     #[test]
     fn a_peer_that_does_not_answer_in_time_is_lost() {
         let mut outgoing = outgoing();
-        assert_eq!(outgoing.lost_at(), Time::NEVER);
+        assert_eq!(outgoing.answer_deadline(), Time::NEVER);
         outgoing.push(at(0), message(1, Body::TimeoutNow { last: LogPosition::ORIGIN }));
-        assert_eq!(outgoing.lost_at(), Time::NEVER, "`TimeoutNow` expects no answer");
+        assert_eq!(outgoing.answer_deadline(), Time::NEVER, "`TimeoutNow` expects no answer");
         outgoing.push(at(100), heartbeat(2));
         outgoing.push(at(175), heartbeat(3));
-        assert_eq!(outgoing.lost_at(), at(600), "the timeout runs from the first heartbeat");
+        assert_eq!(
+            outgoing.answer_deadline(),
+            at(600),
+            "the timeout runs from the first heartbeat"
+        );
         outgoing.on_message(at(180), &reply(2));
-        assert_eq!(outgoing.lost_at(), Time::NEVER);
+        assert_eq!(outgoing.answer_deadline(), Time::NEVER);
         let last = LogPosition::new(Index(5), Term(2));
         outgoing.push(at(200), message(4, Body::PreVote { last }));
-        assert_eq!(outgoing.lost_at(), at(700));
+        assert_eq!(outgoing.answer_deadline(), at(700));
         outgoing.reset();
-        assert_eq!(outgoing.lost_at(), Time::NEVER, "a new connection starts from zero");
+        assert_eq!(
+            outgoing.answer_deadline(),
+            Time::NEVER,
+            "`reset` must clear the answer timeout"
+        );
     }
 
     /// Regression: a connection that was slow to open used to be considered lost at once, which
@@ -446,10 +454,10 @@ mod tests {
         let mut outgoing = outgoing();
         outgoing.push(at(100), message(1, Body::ReadIndex));
         outgoing.on_connect(at(900));
-        assert_eq!(outgoing.lost_at(), at(1400));
+        assert_eq!(outgoing.answer_deadline(), at(1400));
         outgoing.on_message(at(950), &reply(1));
         outgoing.on_connect(at(2000));
-        assert_eq!(outgoing.lost_at(), Time::NEVER);
+        assert_eq!(outgoing.answer_deadline(), Time::NEVER);
     }
 
     #[test]
@@ -479,7 +487,7 @@ mod tests {
         };
         let stranger = Message { from: NodeId(9), ..heartbeat(1) };
         let answer = Body::AppendReply { result: AppendResult::Matched(Index(1)) };
-        for (message, named) in [
+        for (message, expected) in [
             (stranger, "n9 -> n2"),
             (append(1, 1), "append-entries"),
             (message(1, answer), "append-reply"),
@@ -489,8 +497,8 @@ mod tests {
             incoming.buffer().extend_from_slice(&frame(heartbeat(7)));
             incoming.buffer().extend_from_slice(&frame(message));
             assert!(matches!(incoming.take_message(), Ok(Some(_))), "the valid frame is delivered");
-            let fault = incoming.take_message().expect_err(named).to_string();
-            assert!(fault.contains(named), "{named} is not in {fault}");
+            let fault = incoming.take_message().expect_err(expected).to_string();
+            assert!(fault.contains(expected), "{expected} is not in {fault}");
         }
     }
 

@@ -8,7 +8,7 @@ fn peers(list: &str) -> Vec<PeerSpec> {
     list.split(',').filter(|one| !one.is_empty()).map(|one| one.parse().expect(one)).collect()
 }
 
-fn me() -> Identity {
+fn own_identity() -> Identity {
     Identity { node_id: NodeId(1), name: "node1".into(), address: "localhost:8001".into() }
 }
 
@@ -52,16 +52,22 @@ fn peers_are_host_and_port() {
 fn a_restarted_node_uses_the_membership_on_its_disk() {
     let three = members(&[(1, "localhost:8001"), (2, "localhost:8002"), (3, "localhost:8003")]);
     for same in ["", "localhost:8002,localhost:8003", "127.0.0.1:8003,localhost:8002,[::1]:8001"] {
-        let restart = check_restart(&me(), &peers(same), &[], &three, Wording::FLAGS);
+        let restart = check_restart(&own_identity(), &peers(same), &[], &three, Wording::FLAGS);
         assert_eq!(restart, RestartCheck::default(), "{same}");
     }
     for other in ["localhost:8002", "localhost:8002,localhost:8004"] {
-        let restart = check_restart(&me(), &peers(other), &[], &three, Wording::FLAGS);
+        let restart = check_restart(&own_identity(), &peers(other), &[], &three, Wording::FLAGS);
         let warning = restart.warning.expect("the lists differ");
         assert!(warning.contains(other) && warning.contains("node3 (localhost:8003)"), "{warning}");
     }
     assert_eq!(
-        check_restart(&me(), &peers("localhost:9"), &[], &Membership::default(), Wording::FLAGS),
+        check_restart(
+            &own_identity(),
+            &peers("localhost:9"),
+            &[],
+            &Membership::default(),
+            Wording::FLAGS
+        ),
         RestartCheck::default(),
         "any list is accepted if the log has no membership yet"
     );
@@ -72,13 +78,14 @@ fn a_node_with_another_address_is_reported() {
     for members in
         [members(&[(1, "localhost:7001")]), members(&[(1, "a:1"), (2, "localhost:8002")])]
     {
-        let restart = check_restart(&me(), &[], &[], &members, Wording::FLAGS);
+        let restart = check_restart(&own_identity(), &[], &[], &members, Wording::FLAGS);
         assert_eq!(restart.new_address.as_deref(), Some("localhost:8001"));
     }
-    // No warning if we are not a member: the entry that removed us may never have been committed.
-    let without_us = members(&[(2, "localhost:8002"), (3, "localhost:8003")]);
+    // A node that is not in its stored membership gets no warning. It might still be a member,
+    // because the entry that removed it might never have been committed.
+    let without_this_node = members(&[(2, "localhost:8002"), (3, "localhost:8003")]);
     assert_eq!(
-        check_restart(&me(), &[], &[], &without_us, Wording::FLAGS),
+        check_restart(&own_identity(), &[], &[], &without_this_node, Wording::FLAGS),
         RestartCheck::default()
     );
 }
@@ -88,8 +95,9 @@ fn a_node_with_another_address_is_reported() {
 #[test]
 fn a_node_with_data_says_that_it_cannot_join_another_cluster() {
     let members = members(&[(1, "localhost:8001")]);
-    let joins =
-        |address| check_restart(&me(), &[], &peers(address), &members, Wording::FLAGS).warning;
-    assert_eq!(joins("localhost:8001"), None);
-    assert!(joins("localhost:9").unwrap().contains("--join names localhost:9"));
+    let join_warning = |address| {
+        check_restart(&own_identity(), &[], &peers(address), &members, Wording::FLAGS).warning
+    };
+    assert_eq!(join_warning("localhost:8001"), None);
+    assert!(join_warning("localhost:9").unwrap().contains("--join names localhost:9"));
 }

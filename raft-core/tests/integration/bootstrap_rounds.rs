@@ -213,7 +213,7 @@ impl World {
     fn wait_reason(&self, at: usize) -> &str {
         match self.machines[at].bootstrap.decision() {
             BootstrapDecision::Wait(why) => why,
-            other => panic!("it is not waiting: {other:?}"),
+            other => panic!("the node is not waiting: {other:?}"),
         }
     }
 }
@@ -233,7 +233,7 @@ fn three_new_nodes_form_the_cluster_that_their_identities_determine() {
 
 /// The cluster id that is computed from a given set of nodes must never change.
 #[test]
-fn the_cluster_id_of_a_set_is_golden() {
+fn the_cluster_id_of_a_set_of_nodes_never_changes() {
     let set = [identity(1, 1), identity(2, 2), identity(3, 3)];
     assert_eq!(formation_of(&set).cluster.to_string(), GOLDEN_ID);
 }
@@ -333,8 +333,8 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
         let (me, now) = (world.machines[at].identity.clone(), world.now);
         world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
     }
-    let run_for = |world: &mut World, tenths: u32| {
-        for _ in 0..tenths {
+    let run_for = |world: &mut World, tenths_of_second: u32| {
+        for _ in 0..tenths_of_second {
             world.now = world.now + Duration::from_millis(100);
             (0..3).for_each(|at| world.wake(at));
             while !world.in_flight.is_empty() {
@@ -342,15 +342,15 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
             }
         }
     };
-    let decides = |world: &World, at: usize| {
+    let has_decided = |world: &World, at: usize| {
         !matches!(world.machines[at].bootstrap.decision(), BootstrapDecision::Wait(_))
     };
     run_for(&mut world, 15);
-    assert!(!decides(&world, 1) && !decides(&world, 2), "both are in their initial wait");
+    assert!(!has_decided(&world, 1) && !has_decided(&world, 2), "both are in their initial wait");
     let now = world.now;
     world.machines[1].bootstrap.record_caller(now, spec("host:8001"));
     run_for(&mut world, 50);
-    assert!(!decides(&world, 1) && !decides(&world, 2), "both know that a cluster exists");
+    assert!(!has_decided(&world, 1) && !has_decided(&world, 2), "both know that a cluster exists");
     assert_eq!(world.machines[1].bootstrap.member_to_ask(), Some("host:8001"));
     (1..3).for_each(|at| world.persist(at));
     assert_eq!(world.live_clusters(), BTreeSet::from([cluster]));
@@ -361,7 +361,7 @@ fn members_that_lost_their_disks_together_do_not_form_a_second_cluster() {
         world.machines[at].bootstrap = Bootstrap::new(me, vec![spec(peer)], form_after, "0", now);
     }
     run_for(&mut world, 50);
-    assert!(decides(&world, 1) && decides(&world, 2));
+    assert!(has_decided(&world, 1) && has_decided(&world, 2));
 }
 
 /// A power failure has damaged two of three members. Each starts as a new node and names both
@@ -408,7 +408,7 @@ fn damaged_members_never_form_a_second_cluster() {
 /// A node started with `--join` asks to be added. Any other new node waits for an operator to add
 /// it.
 #[test]
-fn a_new_node_asks_to_be_added_only_if_it_is_to_join() {
+fn a_new_node_asks_to_be_added_only_if_started_with_join() {
     let mut world = World::new(&[&["host:8002"], &["host:8001"], &["host:8001"]]);
     world.machines[2].bootstrap =
         Bootstrap::join(world.machines[2].identity.clone(), vec![spec("host:8001")], "0", Time(1));
@@ -454,7 +454,7 @@ fn two_nodes_with_the_same_name_are_reported_with_their_addresses() {
 }
 
 #[test]
-fn different_sets_are_reported_with_the_flag_to_correct() {
+fn differing_peer_lists_are_reported_with_the_corrected_peers_flag() {
     let mut world =
         World::new(&[&["host:8002"], &["host:8001", "host:8003"], &["host:8001", "host:8002"]]);
     world.settle();
@@ -504,28 +504,28 @@ fn no_cluster_forms_with_a_node_of_another_protocol() {
 /// An answer counts only if its request has not timed out, and was sent when the node already knew
 /// all founding members.
 #[test]
-fn only_answers_to_current_requests_count() {
+fn answers_to_outdated_requests_are_ignored() {
     let (me, other) = (identity(1, 1), identity(2, 2));
     let set = [me.clone(), other.clone()];
-    let (digest, confirming) = (formation_of(&set).cluster, fresh_hello(&other, &set));
+    let (digest, confirming_hello) = (formation_of(&set).cluster, fresh_hello(&other, &set));
     let mut bootstrap = new_bootstrap(&me, &[spec("host:8002")], Time(1));
     let first = bootstrap.wake(Time(1)).remove(0);
-    bootstrap.handle_answer(Time(2), first.id, Ok(confirming.clone()));
+    bootstrap.handle_answer(Time(2), first.id, Ok(confirming_hello.clone()));
     assert!(
         matches!(bootstrap.decision(), BootstrapDecision::Wait(_)),
-        "the request was sent before the set was complete"
+        "an answer to a request sent before all nodes were known must be ignored"
     );
 
     let second = bootstrap.wake(Time(3)).remove(0);
     let late = Time(3) + Duration::from_secs(2);
     let third = bootstrap.wake(late);
-    bootstrap.handle_answer(late, second.id, Ok(confirming.clone()));
+    bootstrap.handle_answer(late, second.id, Ok(confirming_hello.clone()));
     assert!(
         matches!(bootstrap.decision(), BootstrapDecision::Wait(_)),
-        "the request has timed out"
+        "an answer to a request that has timed out must be ignored"
     );
     let third = third.into_iter().next().expect("the node sends a new request");
-    bootstrap.handle_answer(late, third.id, Ok(confirming));
+    bootstrap.handle_answer(late, third.id, Ok(confirming_hello));
     assert!(matches!(bootstrap.decision(), BootstrapDecision::Form(f) if f.cluster == digest));
 }
 
@@ -595,12 +595,12 @@ enum Event {
     Wipe(usize),
 }
 
-fn events(wipes: bool) -> impl Strategy<Value = Vec<Event>> {
-    (0..3usize).prop_flat_map(move |slow| events_with(slow, wipes))
+fn events(with_wipes: bool) -> impl Strategy<Value = Vec<Event>> {
+    (0..3usize).prop_flat_map(move |slow_machine| events_with(slow_machine, with_wipes))
 }
 
-fn events_with(slow: usize, wipes: bool) -> impl Strategy<Value = Vec<Event>> {
-    let deliver_other = move |which| Event::DeliverOther(slow, which);
+fn events_with(slow_machine: usize, with_wipes: bool) -> impl Strategy<Value = Vec<Event>> {
+    let deliver_other = move |which| Event::DeliverOther(slow_machine, which);
     let event = prop_oneof![
         6 => (0..3usize).prop_map(Event::Wake),
         2 => any::<prop::sample::Index>().prop_map(Event::Deliver),
@@ -609,7 +609,7 @@ fn events_with(slow: usize, wipes: bool) -> impl Strategy<Value = Vec<Event>> {
         4 => (1..300u64).prop_map(Event::AdvanceTime),
         2 => (0..3usize).prop_map(Event::Persist),
         1 => (0..3usize).prop_map(Event::Restart),
-        u32::from(wipes) => (0..3usize).prop_map(Event::Wipe),
+        u32::from(with_wipes) => (0..3usize).prop_map(Event::Wipe),
     ];
     prop::collection::vec(event, 0..300)
 }
@@ -621,9 +621,9 @@ impl World {
             Event::Deliver(which) if !self.in_flight.is_empty() => {
                 self.deliver(which.index(self.in_flight.len()));
             }
-            Event::DeliverOther(slow, which) => {
+            Event::DeliverOther(slow_machine, which) => {
                 let others: Vec<usize> = (0..self.in_flight.len())
-                    .filter(|flight| self.in_flight[*flight].requester() != *slow)
+                    .filter(|flight| self.in_flight[*flight].requester() != *slow_machine)
                     .collect();
                 if !others.is_empty() {
                     self.deliver(others[which.index(others.len())]);
@@ -677,7 +677,7 @@ proptest! {
 /// Nodes that are all started with `--join` would wait forever. So each reports that one node must
 /// be started without that flag.
 #[test]
-fn a_node_that_joins_says_that_there_is_no_cluster() {
+fn a_joining_node_reports_that_no_cluster_exists_yet() {
     let identity = |id: u64| Identity {
         node_id: NodeId(id),
         name: format!("node{id}"),

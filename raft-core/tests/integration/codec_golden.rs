@@ -1,8 +1,8 @@
 //! Pins the encoded bytes of every kind of message and payload. Changing the encoding would break
 //! running clusters.
 //!
-//! `UPDATE=1 cargo test -p raft-kv-core --test integration codec_golden` rewrites the expected bytes
-//! in `tests/data/codec.txt`; review the change with `git diff`.
+//! `UPDATE=1 cargo test -p raft-kv-core --test integration codec_golden` rewrites the expected
+//! bytes in `tests/data/codec.txt`; review the change with `git diff`.
 
 use std::fmt::Write;
 use std::fs;
@@ -121,7 +121,7 @@ fn the_bytes_of_messages_and_payloads_never_change() {
 }
 
 #[test]
-fn this_test_has_every_kind_of_message() {
+fn the_golden_file_covers_every_kind_of_message() {
     let kinds: std::collections::BTreeSet<&str> = bodies().iter().map(Body::kind).collect();
     // This is the number of names in `Body::kind`.
     assert_eq!(kinds.len(), 13);
@@ -132,8 +132,10 @@ fn encoding_and_decoding_a_payload_does_not_copy_the_command() {
     let command = Bytes::from(vec![7; 1000]);
     let (kind, bytes) = encode_payload(&Payload::Command(command.clone()));
     assert_eq!(bytes.as_ptr(), command.as_ptr());
-    let Ok(Payload::Command(back)) = decode_payload(kind, bytes) else { panic!("a command") };
-    assert_eq!(back.as_ptr(), command.as_ptr());
+    let Ok(Payload::Command(decoded)) = decode_payload(kind, bytes) else {
+        panic!("not a command")
+    };
+    assert_eq!(decoded.as_ptr(), command.as_ptr());
 }
 
 /// A decoded command is copied out of the read buffer. A slice would keep the whole buffer in
@@ -146,8 +148,8 @@ fn a_received_command_has_its_own_buffer() {
     let mut buffer = frame(Body::Append { prev: at(0, 0), entries, commit: Index(0) });
     let read_buffer = buffer.as_ptr_range();
     let (_, message) = FrameDecoder::new(1000).decode(&mut buffer).unwrap().unwrap();
-    let Body::Append { entries, .. } = message.body else { panic!("an append") };
-    let Payload::Command(command) = &entries[0].payload else { panic!("a command") };
+    let Body::Append { entries, .. } = message.body else { panic!("not an append") };
+    let Payload::Command(command) = &entries[0].payload else { panic!("not a command") };
     assert!(!read_buffer.contains(&command.as_ptr()));
     assert!(command.is_unique(), "its buffer must not be shared");
 }

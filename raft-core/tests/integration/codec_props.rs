@@ -31,6 +31,8 @@ fn position() -> impl Strategy<Value = LogPosition> {
 fn membership() -> impl Strategy<Value = Membership> {
     let member = ("[a-z]{1,9}", "[a-z.:0-9]{0,20}");
     let member = member.prop_map(|(name, address)| Member { name, address });
+    // Role 0 is a voter, 1 a reader or replacement, 2 an outgoing voter, and 3 a learner that is to
+    // become a voter. The bool says whether a voter is among the outgoing voters as well.
     let role = (0..4_u8, any::<bool>());
     btree_map(any::<u64>(), (member, role), 1..8).prop_map(|all| {
         let first = *all.keys().next().expect("at least one");
@@ -172,17 +174,17 @@ proptest! {
             encode_frame(*cluster, message, &mut stream);
         }
         let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-        let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+        let (mut buffer, mut decoded) = (BytesMut::new(), Vec::new());
         for cut in cuts.iter().cycle() {
             if stream.is_empty() {
                 break;
             }
             buffer.unsplit(stream.split_to((*cut).min(stream.len())));
             while let Some(next) = decoder.decode(&mut buffer).unwrap() {
-                found.push(next);
+                decoded.push(next);
             }
         }
-        prop_assert_eq!(found, messages);
+        prop_assert_eq!(decoded, messages);
         prop_assert!(buffer.is_empty());
     }
 
@@ -252,9 +254,9 @@ proptest! {
 fn the_largest_entry_of_any_settings_is_accepted() {
     let config = Config { entry_bytes_max: 1 << 30, ..Config::new(NodeId(1)) };
     assert_eq!(config.first_error(), None);
-    let announced = u32::try_from(config.entry_bytes_max + 1024).unwrap();
+    let announced_length = u32::try_from(config.entry_bytes_max + 1024).unwrap();
     assert_eq!(
-        decode(&BytesMut::from(&announced.to_le_bytes()[..])),
+        decode(&BytesMut::from(&announced_length.to_le_bytes()[..])),
         Ok(None),
         "the decoder must wait for more bytes"
     );
@@ -288,7 +290,7 @@ fn assert_valid(message: &Message) {
 
 /// The error with which the decoder refuses this frame.
 fn refusal(frame: &BytesMut) -> String {
-    decode(frame).expect_err("the frame is refused")
+    decode(frame).expect_err("the frame must be refused")
 }
 
 fn from_1_to_2(body: Body) -> Message {
@@ -366,9 +368,9 @@ fn inconsistent_frames_are_refused_with_a_reason() {
     assert!(refusal(&frame_of(&head[..head.len() - 1], b"")).contains("cannot be read"));
 
     // The decoder must not trust the stated length of a list when it allocates memory.
-    let at_count = head.len() - 13 - 8;
+    let count_offset = head.len() - 13 - 8;
     let mut long = head.to_vec();
-    long[at_count..at_count + 8].copy_from_slice(&u64::MAX.to_le_bytes());
+    long[count_offset..count_offset + 8].copy_from_slice(&u64::MAX.to_le_bytes());
     assert!(refusal(&frame_of(&long, payloads)).contains("cannot be read"));
 
     let mut kind = head.to_vec();
@@ -381,15 +383,18 @@ fn inconsistent_frames_are_refused_with_a_reason() {
 #[test]
 fn a_frame_above_the_limit_is_refused_as_soon_as_its_length_is_seen() {
     let frame = frame(ClusterId(1), &from_1_to_2(Body::ReadIndex));
-    let fits = FrameDecoder::new(frame.len());
-    assert!(fits.decode(&mut frame.clone()).unwrap().is_some());
-    let smaller = FrameDecoder::new(frame.len() - 1);
-    assert!(smaller.decode(&mut BytesMut::from(&frame[..4])).is_err());
-    assert!(fits.decode(&mut BytesMut::from(&[3, 0, 0, 0][..])).is_err(), "too short for a head");
-    for waiting in 0..frame.len() {
-        let mut part = BytesMut::from(&frame[..waiting]);
-        assert_eq!(fits.decode(&mut part).unwrap(), None);
-        assert_eq!(part.len(), waiting, "received bytes must be kept");
+    let exact_decoder = FrameDecoder::new(frame.len());
+    assert!(exact_decoder.decode(&mut frame.clone()).unwrap().is_some());
+    let smaller_decoder = FrameDecoder::new(frame.len() - 1);
+    assert!(smaller_decoder.decode(&mut BytesMut::from(&frame[..4])).is_err());
+    assert!(
+        exact_decoder.decode(&mut BytesMut::from(&[3, 0, 0, 0][..])).is_err(),
+        "too short for a head"
+    );
+    for received_bytes in 0..frame.len() {
+        let mut part = BytesMut::from(&frame[..received_bytes]);
+        assert_eq!(exact_decoder.decode(&mut part).unwrap(), None);
+        assert_eq!(part.len(), received_bytes, "received bytes must be kept");
     }
 }
 

@@ -73,8 +73,8 @@ fn random_schedules_keep_all_invariants_and_end_with_equal_states() {
         ("change the membership", 35, share(|coverage| 1 <= coverage.membership_changes)),
         ("restart a node", 45, share(|coverage| 1 <= coverage.restarts)),
     ];
-    for (what, least, share) in shares {
-        assert!(least <= share, "only {share} % of the seeds {what}: {shares:?}");
+    for (what, share_min, share) in shares {
+        assert!(share_min <= share, "only {share} % of the seeds {what}: {shares:?}");
     }
 }
 
@@ -123,15 +123,20 @@ fn heal_and_check(story: &mut Story) -> Coverage {
     story.run(&format!("put {} the-end\nrun 2s", leader.0));
     let membership = story.cluster.status(leader).membership;
     assert!(!membership.is_joint(), "a change of the membership did not end: {membership}");
-    let first = story.cluster.replica(leader);
+    let leader_replica = story.cluster.replica(leader);
     assert!(
-        first.state().commands.last().is_some_and(|(_, last)| last == "the-end"),
+        leader_replica.state().commands.last().is_some_and(|(_, last)| last == "the-end"),
         "the last command was not applied"
     );
     for id in ids.iter().filter(|id| membership.contains(**id)) {
-        let (applied, up_to) = (story.cluster.replica(*id).applied(), first.applied());
-        let same = story.cluster.replica(*id).state() == first.state() && applied == up_to;
-        assert!(same, "{id} has applied up to {applied}, {leader} up to {up_to}");
+        let (applied, leader_applied) =
+            (story.cluster.replica(*id).applied(), leader_replica.applied());
+        let has_same_state = story.cluster.replica(*id).state() == leader_replica.state()
+            && applied == leader_applied;
+        assert!(
+            has_same_state,
+            "{id} has applied up to {applied}, {leader} up to {leader_applied}"
+        );
     }
     let leaders = ids.iter().filter(|id| story.cluster.status(**id).role == RoleName::Leader);
     assert!(leaders.count() == 1, "there must be exactly one leader");
@@ -154,10 +159,10 @@ fn shorten(lines: &[String], fault: &str) -> Vec<String> {
     let kind = |fault: &str| -> String {
         fault.chars().filter(|c| !c.is_ascii_digit()).take(60).collect()
     };
-    let mut replays = REPLAYS_MAX;
+    let mut replays_left = REPLAYS_MAX;
     let mut fails_in_the_same_way = |lines: &[String]| {
-        replays -= u32::from(0 < replays);
-        0 < replays && replay(lines).is_err_and(|now| kind(&now) == kind(fault))
+        replays_left -= u32::from(0 < replays_left);
+        0 < replays_left && replay(lines).is_err_and(|new_fault| kind(&new_fault) == kind(fault))
     };
     let mut story = lines.to_vec();
     let mut size = story.len() / 2;

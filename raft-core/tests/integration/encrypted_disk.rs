@@ -167,34 +167,36 @@ proptest! {
     /// Overwrites or extends a synced file, then crashes. Each sector must have its old or its new
     /// contents, and the file length must lie between the old and the new length.
     #[test]
-    fn a_crash_keeps_what_was_synced(
-        synced in 0..1600_usize,
+    fn a_crash_keeps_synced_data(
+        synced_bytes in 0..1600_usize,
         offset in 0..1600_u64,
         length in 1..1200_usize,
     ) {
         let disk = SimulatedDisk::default();
         let mut file = open(&disk).unwrap().create("file").unwrap();
-        file.write_at(0, &vec![1; synced]).unwrap();
+        file.write_at(0, &vec![1; synced_bytes]).unwrap();
         file.sync().unwrap();
         disk.sync_dir("").unwrap();
         let old = read(&*file);
         file.write_at(offset, &vec![2; length]).unwrap();
         let new = read(&*file);
         for (survivors, image) in disk.crash_images() {
-            let mut left = open(&image).unwrap().open("file").unwrap();
-            let found = read(&*left);
+            let mut file_after_crash = open(&image).unwrap().open("file").unwrap();
+            let found = read(&*file_after_crash);
             prop_assert!((old.len()..=new.len()).contains(&found.len()), "{:?}", survivors);
             for (number, sector) in found.chunks(512).enumerate() {
-                let of = |bytes: &[u8]| {
+                let same_sector_of = |bytes: &[u8]| {
                     let mut bytes = bytes.to_vec();
                     bytes.resize(new.len(), 0);
                     bytes[number * 512..][..sector.len()].to_vec()
                 };
-                prop_assert!(sector == of(&old) || sector == of(&new), "{:?}", survivors);
+                let is_old_or_new =
+                    sector == same_sector_of(&old) || sector == same_sector_of(&new);
+                prop_assert!(is_old_or_new, "{:?}", survivors);
             }
             // Bytes that the crash left beyond the end must not reappear when the file grows.
-            left.write_at(4000, &[3]).unwrap();
-            let grown = read(&*left);
+            file_after_crash.write_at(4000, &[3]).unwrap();
+            let grown = read(&*file_after_crash);
             prop_assert!(grown[found.len()..4000].iter().all(|it| *it == 0), "{:?}", survivors);
         }
     }
@@ -242,11 +244,11 @@ fn nothing_can_be_read_without_the_secret() {
 #[test]
 fn crashes_while_the_directory_is_created_are_survived() {
     let start = |disk: &SimulatedDisk| DataDir::open(open(disk)?, Some("node1"), 7).map(|_| ());
-    let whole = SimulatedDisk::default();
-    start(&whole).unwrap();
-    let mut images = 0;
+    let uninterrupted = SimulatedDisk::default();
+    start(&uninterrupted).unwrap();
+    let mut image_count = 0;
     for (first, second) in
-        (0..=whole.ops()).flat_map(|it| (0..=whole.ops()).map(move |at| (it, at)))
+        (0..=uninterrupted.ops()).flat_map(|it| (0..=uninterrupted.ops()).map(move |at| (it, at)))
     {
         let disk = SimulatedDisk::default();
         for operations in [first, second] {
@@ -255,49 +257,50 @@ fn crashes_while_the_directory_is_created_are_survived() {
             let _ = start(&disk);
         }
         for (survivors, image) in disk.crash_images() {
-            images += 1;
+            image_count += 1;
             for again in [image.clone(), image.durable_image()] {
                 let case = format!("{first} and {second} operations, {survivors:?} survive");
                 start(&again).unwrap_or_else(|error| panic!("{case}: {error}"));
             }
         }
     }
-    assert!(1000 < images, "there were only {images} images");
+    assert!(1000 < image_count, "there were only {image_count} images");
 }
 
 #[test]
-fn what_does_not_fit_the_directory_is_refused_and_changes_nothing() {
-    let refused = |disk: &SimulatedDisk, secret: &[u8]| {
+fn a_wrong_missing_or_unexpected_secret_is_refused_and_changes_nothing() {
+    let open_error = |disk: &SimulatedDisk, secret: &[u8]| {
         let (paths, ops) = (disk.paths(), disk.ops());
-        let error = EncryptedDisk::open(Arc::new(disk.clone()), secret).err().expect("refused");
+        let error =
+            EncryptedDisk::open(Arc::new(disk.clone()), secret).err().expect("must be refused");
         assert_eq!((disk.paths(), disk.ops()), (paths, ops), "{error}");
         error
     };
     let encrypted = SimulatedDisk::default();
     drop(DataDir::open(open(&encrypted).unwrap(), None, 7).unwrap());
-    let error = refused(&encrypted, &[4; 32]);
+    let error = open_error(&encrypted, &[4; 32]);
     assert!(matches!(&error, StorageError::WrongSecret { file } if file == KEY), "{error}");
-    let error = refused(&encrypted, &[3; 31]);
+    let error = open_error(&encrypted, &[3; 31]);
     assert!(matches!(error, StorageError::ShortSecret { bytes: 31, bytes_min: 32 }), "{error}");
 
     // Opening without a secret is refused, even if there is no META file yet.
     let only_key = SimulatedDisk::default();
     open(&only_key).unwrap();
     for disk in [&encrypted, &only_key] {
-        let error = DataDir::open(Arc::new(disk.clone()), None, 7).err().expect("refused");
+        let error = DataDir::open(Arc::new(disk.clone()), None, 7).err().expect("must be refused");
         assert!(matches!(&error, StorageError::Encrypted { file } if file == KEY), "{error}");
     }
 
     let plain = SimulatedDisk::default();
     drop(DataDir::open(Arc::new(plain.clone()), None, 7).unwrap());
-    let error = refused(&plain, SECRET);
+    let error = open_error(&plain, SECRET);
     assert!(matches!(&error, StorageError::NotEncrypted { found, .. } if found == META), "{error}");
     assert!(DataDir::open(Arc::new(plain), None, 7).is_ok());
 
     // Another process may be creating a directory that is not encrypted.
     let in_use = SimulatedDisk::default();
     let _lock = in_use.lock(LOCK, "12").unwrap();
-    let error = refused(&in_use, SECRET);
+    let error = open_error(&in_use, SECRET);
     assert!(matches!(error, StorageError::Locked { .. }), "{error}");
 }
 

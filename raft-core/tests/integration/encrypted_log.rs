@@ -48,17 +48,17 @@ with_encrypted_files! {
         every_crash_point_of_a_segment_roll
         pitfall_44_pitfall_46_every_crash_point_of_snapshots_and_log_removal
         every_crash_point_of_an_installed_snapshot
-        pitfall_50_a_failed_sync_poisons
+        pitfall_50_no_write_is_accepted_after_a_failed_sync
         pitfall_51_what_recovery_has_seen_survives_a_power_loss
         pitfall_51_an_unsynced_empty_batch_leaves_no_gap
-        pitfall_51_a_name_that_was_seen_survives_a_power_loss
+        pitfall_51_a_restart_makes_the_name_of_a_new_segment_durable
         pitfall_52_a_failed_truncation_stops_the_log
-        no_space_refuses_and_resumes
+        a_full_disk_refuses_writes_until_there_is_space
     }
     wal_recovery {
         zeroes_after_the_last_batch_are_a_clean_end
         pitfall_49_an_invalid_batch_with_another_behind_it_is_damage
-        an_end_before_a_segment_in_use_is_damage
+        an_early_end_of_a_segment_is_damage_if_the_next_is_in_use
         pitfall_48_a_torn_last_batch_is_trimmed
         pitfall_48_zero_sectors_of_a_payload_are_not_missing
         an_invalid_last_batch_without_a_missing_sector_is_damage

@@ -50,9 +50,9 @@ fn stories_have_a_title_and_an_outcome() {
     for file in story_files() {
         let text = fs::read_to_string(&file).expect("a readable story");
         let title = text.lines().next().unwrap_or_default();
-        let sentence = title.starts_with("# ") && title.trim_end().ends_with(['.', ':']);
-        let outcome = blocks(&text).iter().any(|block| block.transcript.trim() != "ok");
-        assert!(sentence && outcome, "{}: no title sentence, or no outcome", file.display());
+        let has_title = title.starts_with("# ") && title.trim_end().ends_with(['.', ':']);
+        let has_outcome = blocks(&text).iter().any(|block| block.transcript.trim() != "ok");
+        assert!(has_title && has_outcome, "{}: no title sentence, or no outcome", file.display());
     }
 }
 

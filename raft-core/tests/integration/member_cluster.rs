@@ -25,7 +25,7 @@ struct Machine {
 }
 
 /// Changes the options for tests: no wait before forming, and the node settings of `node_support`.
-fn fast(member: MemberOptions) -> MemberOptions {
+fn with_test_timeouts(member: MemberOptions) -> MemberOptions {
     let node = NodeOptions { request_timeout: TIMEOUT, ..options() };
     MemberOptions { form_after: Some(Duration::ZERO), join_timeout: TIMEOUT, node, ..member }
 }
@@ -59,7 +59,7 @@ fn start_three(network: &InMemoryNetwork, options: &MemberOptions) -> Vec<Machin
     });
     assert_eq!(machines[0].node.submit_bytes("first").wait(), Ok(1));
     machines.iter().for_each(|it| assert_eq!(ledger(&it.node), "first"));
-    machines.sort_by_key(|it| it.node.status().leads());
+    machines.sort_by_key(|it| it.node.status().is_leader());
     machines
 }
 
@@ -76,7 +76,7 @@ fn wait_for_voters(node: &Handle<Ledger>, voters: &[&Machine]) {
 #[test]
 fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
     let network = InMemoryNetwork::new();
-    let machines = start_three(&network, &fast(MemberOptions::form(THREE)));
+    let machines = start_three(&network, &with_test_timeouts(MemberOptions::form(THREE)));
     let submit = |number: usize| {
         (number.to_string(), machines[number % 3].node.submit_bytes(number.to_string()))
     };
@@ -107,7 +107,7 @@ fn commands_of_all_members_are_applied_once_while_the_leader_is_cut_off() {
 #[test]
 fn a_submission_tells_its_position_and_whether_it_may_still_be_applied() {
     let network = InMemoryNetwork::new();
-    let mut options = fast(MemberOptions::form(THREE));
+    let mut options = with_test_timeouts(MemberOptions::form(THREE));
     options.node.config.entry_bytes_max = 10;
     let mut machines = start_three(&network, &options);
     let too_large = machines[0].node.submit_bytes("eleven bytes").wait();
@@ -131,16 +131,19 @@ fn a_submission_tells_its_position_and_whether_it_may_still_be_applied() {
 #[test]
 fn one_node_grows_to_three_and_the_first_heals_after_losing_its_disk() {
     let network = InMemoryNetwork::new();
-    let a = start_new(&network, "a:1", fast(MemberOptions::form(["a:1"])));
+    let a = start_new(&network, "a:1", with_test_timeouts(MemberOptions::form(["a:1"])));
     assert_eq!(a.node.submit_bytes("first").wait(), Ok(1));
     a.node.snapshot_now().wait().unwrap();
-    let b = start_new(&network, "b:1", fast(MemberOptions::join(["a:1"])));
-    let c = start_new(&network, "c:1", fast(MemberOptions::join(["b:1"])));
+    let b = start_new(&network, "b:1", with_test_timeouts(MemberOptions::join(["a:1"])));
+    let c = start_new(&network, "c:1", with_test_timeouts(MemberOptions::join(["b:1"])));
     wait_for_voters(&c.node, &[&a, &b, &c]);
     let old = a.node.id();
     drop(a);
-    let patient = MemberOptions { form_after: Some(TIMEOUT), ..fast(MemberOptions::form(["a:1"])) };
-    let a = start_new(&network, "a:1", patient);
+    let long_wait_options = MemberOptions {
+        form_after: Some(TIMEOUT),
+        ..with_test_timeouts(MemberOptions::form(["a:1"]))
+    };
+    let a = start_new(&network, "a:1", long_wait_options);
     let members = a.node.status().core.committed_membership.clone();
     assert!(members.is_voter(a.node.id()) && !members.contains(old), "{members}");
     assert_eq!(ledger(&a.node), "first");
@@ -152,10 +155,10 @@ fn a_directory_of_a_single_node_becomes_the_first_member() {
     let single = Node::open(dir.path(), Ledger::default()).unwrap();
     assert_eq!(single.submit_bytes("first").wait(), Ok(1));
     single.stop().unwrap();
-    let options = fast(MemberOptions::form(["a:1"]));
+    let options = with_test_timeouts(MemberOptions::form(["a:1"]));
     let a = Node::open_member(dir.path(), options, Ledger::default(), network.bind("a:1")).unwrap();
     let as_reader = MemberOptions::new(Discovery::JoinAsReader(vec!["a:1".to_owned()]));
-    let reader = start_new(&network, "b:1", fast(as_reader));
+    let reader = start_new(&network, "b:1", with_test_timeouts(as_reader));
     assert_eq!(reader.node.submit_bytes("second").wait(), Ok(2));
     let members = a.status().core.membership.clone();
     assert_eq!(members.learners()[&reader.node.id()], raft_core::membership::LearnerGoal::Reader);
@@ -165,11 +168,11 @@ fn a_directory_of_a_single_node_becomes_the_first_member() {
 #[test]
 fn members_that_have_all_moved_find_each_other() {
     let network = InMemoryNetwork::new();
-    let machines = start_three(&network, &fast(MemberOptions::form(THREE)));
+    let machines = start_three(&network, &with_test_timeouts(MemberOptions::form(THREE)));
     let disks: Vec<SimulatedDisk> = machines.into_iter().map(|it| it.disk).collect();
     let moved = ["x:1", "y:1", "z:1"];
     let restart = |(disk, address)| {
-        try_start(&network, address, disk, fast(MemberOptions::form(moved))).unwrap()
+        try_start(&network, address, disk, with_test_timeouts(MemberOptions::form(moved))).unwrap()
     };
     let machines: Vec<Machine> = disks.into_iter().zip(moved).map(restart).collect();
     wait_for_voters(&machines[0].node, &machines.iter().collect::<Vec<_>>());
@@ -177,9 +180,9 @@ fn members_that_have_all_moved_find_each_other() {
 }
 
 #[test]
-fn any_member_removes_another_unless_no_majority_would_answer() {
+fn any_member_can_remove_another_if_a_majority_stays_reachable() {
     let network = InMemoryNetwork::new();
-    let mut machines = start_three(&network, &fast(MemberOptions::form(THREE)));
+    let mut machines = start_three(&network, &with_test_timeouts(MemberOptions::form(THREE)));
     let dead = machines.remove(0).node.id();
     let (follower, leader) = (&machines[0], &machines[1]);
     let refused = follower.node.remove_member(leader.node.id());
@@ -255,8 +258,9 @@ impl MemberTransport for HangingTransport {
 /// for its slowest request. A node that had lost its disk could start between two rounds, hear from
 /// nobody, and form a second cluster.
 #[test]
-fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
-    let (network, options) = (InMemoryNetwork::new(), fast(MemberOptions::form(THREE)));
+fn a_hanging_request_does_not_delay_requests_to_other_members() {
+    let (network, options) =
+        (InMemoryNetwork::new(), with_test_timeouts(MemberOptions::form(THREE)));
     let machines = start_three(&network, &options);
     let disk = machines.iter().find(|it| it.address == "a:1").unwrap().disk.clone();
     drop(machines);
@@ -264,10 +268,10 @@ fn a_call_that_hangs_does_not_delay_the_calls_to_other_members() {
     let (hang, (calls_to_c, calls)) = (Arc::<Mutex<()>>::default(), channel());
     let transport =
         HangingTransport { inner: network.bind("a:1"), hang: Arc::clone(&hang), calls_to_c };
-    let hanging = hang.lock().unwrap();
+    let hang_guard = hang.lock().unwrap();
     let node = Node::open_member_on(Arc::new(disk), options, Ledger::default(), transport).unwrap();
-    let are_repeated = (0..3).all(|_| calls.recv_timeout(TIMEOUT).is_ok());
-    drop(hanging);
-    assert!(are_repeated);
+    let are_calls_repeated = (0..3).all(|_| calls.recv_timeout(TIMEOUT).is_ok());
+    drop(hang_guard);
+    assert!(are_calls_repeated);
     node.stop().unwrap();
 }

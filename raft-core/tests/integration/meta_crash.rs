@@ -22,7 +22,7 @@ fn open(disk: &SimulatedDisk, name: Option<&str>) -> Result<DataDir, StorageErro
 fn refusal(disk: &SimulatedDisk, name: Option<&str>) -> StorageError {
     let before: Vec<_> = disk.paths().iter().map(|path| disk.contents(path)).collect();
     let ops = disk.ops();
-    let error = open(disk, name).err().expect("the directory is refused");
+    let error = open(disk, name).err().expect("the directory must be refused");
     let after: Vec<_> = disk.paths().iter().map(|path| disk.contents(path)).collect();
     assert_eq!((before, ops), (after, disk.ops()), "a refusal must not change the disk");
     error
@@ -108,47 +108,48 @@ fn a_crash_at_any_point_leaves_the_old_meta_or_the_new_one() {
     let form = |disk: &SimulatedDisk| -> Result<(), StorageError> {
         open(disk, Some("node1"))?.form(ClusterId(0xabcd))
     };
-    let whole = SimulatedDisk::default();
-    form(&whole).unwrap();
-    let mut images = 0;
-    for last in 0..=whole.ops() {
+    let uninterrupted = SimulatedDisk::default();
+    form(&uninterrupted).unwrap();
+    let mut image_count = 0;
+    for last in 0..=uninterrupted.ops() {
         let disk = SimulatedDisk::default();
         disk.stop_after_ops(Some(last));
         let made = open(&disk, Some("node1")).is_ok();
         let finished = made && form(&disk).is_ok();
-        assert!(made || last < whole.ops(), "META is created without a crash");
+        assert!(made || last < uninterrupted.ops(), "without a crash, META must be created");
         for (_, image) in disk.crash_images() {
-            images += 1;
+            image_count += 1;
             let found = Meta::load(&image).expect("META is valid or missing");
             let fresh = Meta::create("node1", ID);
             let known = [None, Some(fresh), Some(formed_meta())];
             let stage =
                 known.iter().position(|known| *known == found).expect("one of the three states");
-            let reported = if finished { 2 } else { usize::from(made) };
+            // The index in `known` of the newest state whose write was reported as successful.
+            let reported_stage = if finished { 2 } else { usize::from(made) };
             assert!(
-                reported <= stage,
-                "after {last} operations: stage {reported} was reported, but the disk has {stage}"
+                reported_stage <= stage,
+                "after {last} operations: stage {reported_stage} was reported, but the disk has {stage}"
             );
             // The next start completes the formation.
             form(&image).unwrap();
             assert_eq!(Meta::load(&image.durable_image()).unwrap(), Some(formed_meta()));
         }
     }
-    assert!(20 < images, "there were only {images} images");
+    assert!(20 < image_count, "there were only {image_count} images");
 }
 
 /// Kills the process at each operation in turn. The next process reads META, possibly from the page
 /// cache. From then on this META must survive a power failure, because the node may have voted with
 /// this identity.
 #[test]
-fn a_meta_that_was_read_survives_the_next_crash() {
+fn a_meta_file_that_was_read_survives_the_next_crash() {
     let form = |disk: &SimulatedDisk| -> Result<(), StorageError> {
         open(disk, Some("node1"))?.form(ClusterId(0xabcd))
     };
-    let whole = SimulatedDisk::default();
-    form(&whole).unwrap();
-    let mut formed_in_cache = 0;
-    for last in 0..=whole.ops() {
+    let uninterrupted = SimulatedDisk::default();
+    form(&uninterrupted).unwrap();
+    let mut unsynced_read_count = 0;
+    for last in 0..=uninterrupted.ops() {
         let disk = SimulatedDisk::default();
         disk.stop_after_ops(Some(last));
         let _ = form(&disk);
@@ -156,9 +157,9 @@ fn a_meta_that_was_read_survives_the_next_crash() {
         let unsynced = !disk.unsynced().is_empty();
         let seen = open(&disk, Some("node1")).unwrap().meta().clone();
         assert_eq!(Meta::load(&disk.durable_image()).unwrap(), Some(seen.clone()));
-        formed_in_cache += u32::from(seen == formed_meta() && unsynced);
+        unsynced_read_count += u32::from(seen == formed_meta() && unsynced);
     }
-    assert!(0 < formed_in_cache, "META was never read before it was synced");
+    assert!(0 < unsynced_read_count, "META was never read before it was synced");
 }
 
 #[test]
@@ -180,7 +181,7 @@ fn a_disk_error_is_returned_and_loses_nothing() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_cut_is_damage() {
+fn every_flipped_bit_and_every_truncation_is_damage() {
     let bytes = disk_with(&formed_meta()).contents(META).unwrap();
     for bit in 0..bytes.len() as u64 * 8 {
         let disk = disk_with(&formed_meta());
@@ -211,7 +212,7 @@ fn a_newer_format_is_refused_and_both_versions_are_named() {
 }
 
 #[test]
-fn another_name_is_refused_and_the_right_one_is_named() {
+fn a_wrong_node_name_is_refused_and_the_error_gives_the_right_one() {
     let disk = disk_with(&formed_meta());
     let error = refusal(&disk, Some("node2"));
     assert!(matches!(&error, StorageError::WrongName { wanted, found, .. }

@@ -62,8 +62,8 @@ impl ThreeNodes {
 
     fn leader(&self) -> u64 {
         let running: Vec<_> = self.running().map(Node::handle).collect();
-        let end = Instant::now() + TIMEOUT;
-        while Instant::now() < end {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
             if let Some(leader) = leader(&running) {
                 return leader.id().0;
             }
@@ -84,8 +84,8 @@ impl ThreeNodes {
 /// Returns all commands that a node has applied, using a linearizable read. Retries while there is
 /// no leader.
 fn read(node: &Node<Ledger>) -> String {
-    let end = Instant::now() + TIMEOUT;
-    let bytes = node.read_before(Some(end), |ledger| ledger.commands.join(&b' ')).wait();
+    let deadline = Instant::now() + TIMEOUT;
+    let bytes = node.read_before(Some(deadline), |ledger| ledger.commands.join(&b' ')).wait();
     String::from_utf8(bytes.unwrap()).unwrap()
 }
 
@@ -154,17 +154,18 @@ fn an_isolated_leader_reports_an_unknown_outcome() {
     cluster.apply("a");
     let leader = cluster.leader();
     cluster.network.isolate(NodeId(leader));
-    let soon = Instant::now() + Duration::from_millis(100);
-    let lost = cluster.node(leader).propose(Bytes::from_static(b"lost"), Some(soon)).wait();
+    let short_deadline = Instant::now() + Duration::from_millis(100);
+    let lost =
+        cluster.node(leader).propose(Bytes::from_static(b"lost"), Some(short_deadline)).wait();
     let expected = [
         Outcome::Unknown(UnknownCause::Deadline),
         // The leader may have stepped down before the proposal.
         Outcome::Refused(ProposalRefusal::NotLeader { leader: None }),
     ];
     assert!(expected.contains(&lost), "{lost:?}");
-    let read_alone = cluster.node(leader).read_before(Some(soon), |_| ()).wait();
+    let read_alone = cluster.node(leader).read_before(Some(short_deadline), |_| ()).wait();
     assert!(read_alone.is_err(), "no majority can have confirmed the read");
-    wait_until(cluster.node(leader), |status| !status.leads());
+    wait_until(cluster.node(leader), |status| !status.is_leader());
     cluster.network.heal();
     cluster.apply("b");
     for node in cluster.running() {
@@ -182,9 +183,9 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
     let mut lost = cluster.node(leader).propose(Bytes::from_static(b"lost"), None);
     let others = cluster.others(leader).map(|id| cluster.node(id).handle());
     apply_on_leader(&others, "b");
-    let early = lost.wait_timeout(Duration::ZERO);
+    let early_outcome = lost.wait_timeout(Duration::ZERO);
     cluster.network.heal();
-    let outcome = early.unwrap_or_else(|| lost.wait());
+    let outcome = early_outcome.unwrap_or_else(|| lost.wait());
     // `Refused` occurs only on a very slow machine, if the leader steps down before the proposal.
     let not_applied = matches!(outcome, Outcome::NotApplied | Outcome::Refused(_));
     assert!(not_applied, "{outcome:?}");
@@ -221,14 +222,14 @@ fn pitfall_50_a_leader_with_a_broken_disk_is_replaced() {
 fn leadership_is_transferred_on_request() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
-    let end = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let leader = cluster.leader();
         let to = NodeId(cluster.others(leader)[1]);
         match cluster.node(leader).transfer(Some(to)).wait() {
-            Ok(leads) => break assert_eq!(leads, to),
+            Ok(new_leader) => break assert_eq!(new_leader, to),
             // There was an election, or the machine was too slow. Try again.
-            Err(_) => assert!(Instant::now() < end, "no transfer succeeded"),
+            Err(_) => assert!(Instant::now() < deadline, "no transfer succeeded"),
         }
     }
     cluster.apply("b");
@@ -242,15 +243,15 @@ fn pitfall_58_a_stalled_disk_does_not_block_replication() {
     let cluster = ThreeNodes::start();
     cluster.apply("a");
     let leader = cluster.leader();
-    let slow = cluster.others(leader)[0];
-    let disk = &cluster.disks[slow as usize - 1];
+    let slow_follower = cluster.others(leader)[0];
+    let disk = &cluster.disks[slow_follower as usize - 1];
     disk.hold_syncs();
     for command in ["b", "c", "d"] {
         cluster.apply(command);
     }
     let last = cluster.node(leader).status().core.committed;
-    assert!(cluster.node(slow).status().core.durable < last, "the disk must be blocked");
+    assert!(cluster.node(slow_follower).status().core.durable < last, "the disk must be blocked");
     disk.release_syncs();
-    wait_until(cluster.node(slow), |status| last <= status.core.durable);
-    assert_eq!(read(cluster.node(slow)), "a b c d");
+    wait_until(cluster.node(slow_follower), |status| last <= status.core.durable);
+    assert_eq!(read(cluster.node(slow_follower)), "a b c d");
 }

@@ -21,14 +21,15 @@ use crate::node_support::TIMEOUT;
 
 /// If this environment variable is set, the test binary acts as one process of the example
 /// `three_processes`. The value contains its arguments, one per line.
-const ARGUMENTS: &str = "THREE_PROCESSES_ARGUMENTS";
+const ARGUMENTS_VARIABLE: &str = "THREE_PROCESSES_ARGUMENTS";
 
 #[test]
 fn the_single_node_keeps_its_data_after_a_restart() {
     // With the manifest of the workspace, cargo reuses what it has built for the tests.
     let mut cargo = Command::new(env!("CARGO"));
-    let located = cargo.args(["locate-project", "--workspace", "--message-format=plain"]).output();
-    let manifest = String::from_utf8(located.unwrap().stdout).unwrap();
+    let locate_output =
+        cargo.args(["locate-project", "--workspace", "--message-format=plain"]).output();
+    let manifest = String::from_utf8(locate_output.unwrap().stdout).unwrap();
     let (manifest, folder) = (manifest.trim_end(), tempfile::tempdir().unwrap());
     for runs in 1..=3 {
         let mut cargo = Command::new(env!("CARGO"));
@@ -45,7 +46,7 @@ fn the_single_node_keeps_its_data_after_a_restart() {
 
 /// The examples show how little code a durable state machine needs.
 #[test]
-fn one_node_takes_at_most_20_lines_of_code_and_three_processes_60() {
+fn the_examples_stay_within_their_limits_on_lines_of_code() {
     let lines = |text: &str| {
         let is_code =
             |line: &&str| !line.is_empty() && !line.starts_with("//") && !line.starts_with("#![");
@@ -75,7 +76,10 @@ impl Process {
     fn start(dir: &Path, address: &str, members: &[String]) -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["three_processes_lose_no_word", "--nocapture"]);
-        command.env(ARGUMENTS, format!("{}\n{address}\n{}", dir.display(), members.join("\n")));
+        command.env(
+            ARGUMENTS_VARIABLE,
+            format!("{}\n{address}\n{}", dir.display(), members.join("\n")),
+        );
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), channel());
         std::thread::spawn(move || {
@@ -85,16 +89,16 @@ impl Process {
     }
 
     /// Waits until the node is a member, and returns its id. Skips the test harness's output.
-    fn ready(&self) -> String {
+    fn wait_until_ready(&self) -> String {
         let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(TIMEOUT).ok());
         lines
             .find_map(|line| Some(line.split_once("ready: ")?.1.to_owned()))
-            .expect("the process starts")
+            .expect("the process did not become ready in time")
     }
 
     fn ask(&mut self, line: &str) -> String {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
-        self.lines.recv_timeout(TIMEOUT).expect("the process answers")
+        self.lines.recv_timeout(TIMEOUT).expect("the process did not answer in time")
     }
 }
 
@@ -116,7 +120,7 @@ fn free_addresses() -> Vec<String> {
 /// directory, and at the end all are killed at once. No acknowledged word may be lost.
 #[test]
 fn three_processes_lose_no_word() {
-    if let Ok(arguments) = std::env::var(ARGUMENTS) {
+    if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
         return three_processes::run(&arguments.lines().map(str::to_owned).collect::<Vec<_>>())
             .unwrap();
     }
@@ -124,10 +128,10 @@ fn three_processes_lose_no_word() {
     let dir = |at: usize| root.path().join(at.to_string());
     let start = |at: usize| Process::start(&dir(at), &members[at], &members);
     let mut processes: Vec<Process> = (0..3).map(start).collect();
-    let mut ids: Vec<String> = processes.iter().map(Process::ready).collect();
+    let mut ids: Vec<String> = processes.iter().map(Process::wait_until_ready).collect();
     let mut acknowledged = Vec::new();
     let mut add = |process: &mut Process, word: &str| {
-        // An attempt may have an unknown outcome, if the leader has just died.
+        // If the leader has just died, the outcome can be unknown. Then try another word.
         let mut attempts = (0..5).map(|attempt| format!("{word}.{attempt}"));
         acknowledged.push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
     };
@@ -137,15 +141,19 @@ fn three_processes_lose_no_word() {
         std::fs::remove_dir_all(dir(at)).unwrap();
         processes.insert(at, start(at));
         add(&mut processes[(at + 1) % 3], &format!("without{at}"));
-        assert_ne!(std::mem::replace(id, processes[at].ready()), *id, "a lost disk is a new node");
+        assert_ne!(
+            std::mem::replace(id, processes[at].wait_until_ready()),
+            *id,
+            "the node id must be new"
+        );
         add(&mut processes[at], &format!("with{at}"));
     }
     processes.clear();
     processes.extend((0..3).map(start));
-    assert_eq!(processes.iter().map(Process::ready).collect::<Vec<_>>(), ids);
+    assert_eq!(processes.iter().map(Process::wait_until_ready).collect::<Vec<_>>(), ids);
     for process in &mut processes {
         let words = process.ask("");
-        let found = words.split(' ').filter(|word| acknowledged.iter().any(|it| it == word));
-        assert_eq!(found.collect::<Vec<_>>(), acknowledged, "{words}");
+        let kept_words = words.split(' ').filter(|word| acknowledged.iter().any(|it| it == word));
+        assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged, "{words}");
     }
 }

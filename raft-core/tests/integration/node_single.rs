@@ -131,19 +131,21 @@ fn a_wrong_membership_and_invalid_options_are_refused() {
     let form_with = |id, options: NodeOptions| {
         form(&mut open(&disk), &Membership::of_voters([member(id)]), &options.storage)
     };
-    let changed = |change: fn(&mut NodeOptions)| {
+    let options_with = |change: fn(&mut NodeOptions)| {
         let mut options = options();
         change(&mut options);
         options
     };
     assert!(matches!(form_with(2, options()), Err(OpenError::Config(_))));
-    let odd_segments = changed(|it| it.storage.segment_bytes_max += 1);
-    assert!(matches!(form_with(1, odd_segments.clone()), Err(OpenError::Config(_))));
+    let unaligned_segments = options_with(|it| it.storage.segment_bytes_max += 1);
+    assert!(matches!(form_with(1, unaligned_segments.clone()), Err(OpenError::Config(_))));
     let cluster = form_with(1, options()).unwrap();
     assert!(matches!(form_with(1, options()), Err(OpenError::AlreadyFormed(it)) if it == cluster));
-    for options in
-        [odd_segments, changed(|it| it.config.id.0 = 2), changed(|it| it.waiting_max = 0)]
-    {
+    for options in [
+        unaligned_segments,
+        options_with(|it| it.config.id.0 = 2),
+        options_with(|it| it.waiting_max = 0),
+    ] {
         assert!(matches!(OpenedNode::read(options, open(&disk)), Err(OpenError::Config(_))));
     }
 }
@@ -219,10 +221,13 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     let node = start_single(&disk);
     let events = node.events();
     disk.set_free_bytes(Some(0));
-    let big = "x".repeat(3000);
+    let big_command = "x".repeat(3000);
     let mut applied = 0;
     loop {
-        match node.propose(Bytes::from(big.clone()), Some(Instant::now() + SHORT_WAIT)).wait() {
+        match node
+            .propose(Bytes::from(big_command.clone()), Some(Instant::now() + SHORT_WAIT))
+            .wait()
+        {
             Outcome::Applied { .. } => applied += 1,
             Outcome::Refused(ProposalRefusal::NoSpace) => break,
             // The write is in memory and waits for free space, so its outcome is unknown.
@@ -235,15 +240,15 @@ fn a_full_disk_refuses_then_resumes_without_a_restart() {
     assert!(!node.status().disk_has_room);
     disk.set_free_bytes(None);
     while !matches!(
-        events.recv_timeout(TIMEOUT).expect("the node reports free space"),
+        events.recv_timeout(TIMEOUT).expect("the node did not report free space in time"),
         NodeEvent::DiskHasRoom(true)
     ) {}
     apply(&node, "writes work again");
-    let all = node.read(|ledger| ledger.commands.len()).wait().unwrap();
-    assert!(applied < all);
+    let command_count = node.read(|ledger| ledger.commands.len()).wait().unwrap();
+    assert!(applied < command_count);
     node.stop().unwrap();
-    let again = start_single(&disk.durable_image());
-    assert_eq!(again.read(|ledger| ledger.commands.len()).wait(), Ok(all));
+    let restarted_node = start_single(&disk.durable_image());
+    assert_eq!(restarted_node.read(|ledger| ledger.commands.len()).wait(), Ok(command_count));
 }
 
 #[test]
@@ -252,13 +257,13 @@ fn the_state_is_restored_from_a_snapshot_and_the_log() {
     let node = start_single(&disk);
     apply(&node, "a");
     apply(&node, "b");
-    let taken = node.snapshot_now().wait().expect("there are entries to snapshot");
+    let snapshot_meta = node.snapshot_now().wait().expect("there are entries to snapshot");
     assert_eq!(node.snapshot_now().wait(), Err(SnapshotFailure::NothingNew));
     apply(&node, "c");
-    wait_until(&node, |status| status.core.snapshot == taken.position);
+    wait_until(&node, |status| status.core.snapshot == snapshot_meta.position);
     node.stop().unwrap();
     let node = start_single(&disk.durable_image());
-    assert_eq!(node.status().core.snapshot, taken.position);
+    assert_eq!(node.status().core.snapshot, snapshot_meta.position);
     assert_eq!(ledger(&node), "a b c");
 }
 
@@ -318,7 +323,7 @@ fn a_full_inbox_refuses_at_once() {
     // Block the node inside a read, so that the inbox fills up.
     let (report_entered, entered) = channel();
     let (release, released) = channel::<()>();
-    let held = node.read(move |_| {
+    let blocked_read = node.read(move |_| {
         report_entered.send(()).unwrap();
         released.recv().unwrap();
     });
@@ -330,7 +335,7 @@ fn a_full_inbox_refuses_at_once() {
     let read = node.read_barrier(None);
     assert_eq!(node.read_barrier(None).wait(), Err(ReadRefusal::Busy));
     release.send(()).unwrap();
-    assert_eq!(held.wait(), Ok(()));
+    assert_eq!(blocked_read.wait(), Ok(()));
     assert!(read.wait().is_ok());
     for proposal in proposals {
         assert!(matches!(proposal.wait(), Outcome::Applied { .. }));
@@ -360,8 +365,8 @@ fn a_stopped_node_has_synced_what_it_accepted() {
         .inspect(|outcome| assert!(matches!(outcome, Outcome::Applied { .. }), "{outcome:?}"))
         .count();
     assert!(matches!(std::iter::from_fn(|| events.recv()).last(), Some(NodeEvent::Stopped)));
-    let again = start_single(&disk.durable_image());
-    assert_eq!(again.read(|ledger| ledger.commands.len()).wait(), Ok(applied));
+    let restarted_node = start_single(&disk.durable_image());
+    assert_eq!(restarted_node.read(|ledger| ledger.commands.len()).wait(), Ok(applied));
 }
 
 #[test]
@@ -369,8 +374,8 @@ fn a_node_stops_although_its_disk_is_full() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
     disk.set_free_bytes(Some(0));
-    let big = Bytes::from("x".repeat(30_000));
-    let tickets: Vec<_> = (0..10).map(|_| node.propose(big.clone(), None)).collect();
+    let big_command = Bytes::from("x".repeat(30_000));
+    let tickets: Vec<_> = (0..10).map(|_| node.propose(big_command.clone(), None)).collect();
     wait_until(&node, |status| !status.disk_has_room);
     node.stop().unwrap();
     for ticket in tickets {

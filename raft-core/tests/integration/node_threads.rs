@@ -29,7 +29,7 @@ const PROPOSALS_PER_CLIENT: usize = 200;
 /// Three nodes that receive appends and other messages on separate threads, as in the daemon. Each
 /// node has an *append thread*, which may wait for the disk. All other messages are delivered on
 /// the sender's thread.
-struct TwoStreams {
+struct AppendThreadCluster {
     nodes: Vec<Node<Ledger>>,
     disks: Vec<SimulatedDisk>,
     /// Whether the append thread of each node is handling appends.
@@ -39,17 +39,17 @@ struct TwoStreams {
 /// For each node: the channel to its append thread, and the handle of the node.
 type ReceiversByNode = Arc<Mutex<BTreeMap<NodeId, (Sender<Message>, Handle<Ledger>)>>>;
 
-struct TwoStreamsTransport(ReceiversByNode);
+struct AppendThreadTransport(ReceiversByNode);
 
-impl Transport for TwoStreamsTransport {
+impl Transport for AppendThreadTransport {
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             let receivers = self.0.lock().unwrap();
-            let Some((log, node)) = receivers.get(&message.to) else { continue };
+            let Some((append_sender, node)) = receivers.get(&message.to) else { continue };
             let node = node.clone();
             if StreamKind::of(&message.body) == Some(StreamKind::Log) && !message.body.is_reply() {
                 // This fails only at the end of the test, when the append thread has ended.
-                let _ = log.send(message);
+                let _ = append_sender.send(message);
             } else {
                 drop(receivers);
                 node.receive(vec![message]);
@@ -58,15 +58,15 @@ impl Transport for TwoStreamsTransport {
     }
 }
 
-impl TwoStreams {
-    fn start() -> TwoStreams {
+impl AppendThreadCluster {
+    fn start() -> AppendThreadCluster {
         let receivers = ReceiversByNode::default();
         let busy: Arc<[AtomicBool; 3]> = Arc::default();
         let disks =
             vec![SimulatedDisk::default(), SimulatedDisk::default(), SimulatedDisk::default()];
         let nodes = (1..=3).zip(&disks).map(|(id, disk)| {
-            let node = start(disk, id, 3, options(), TwoStreamsTransport(Arc::clone(&receivers)));
-            let (log, appends) = channel::<Message>();
+            let node = start(disk, id, 3, options(), AppendThreadTransport(Arc::clone(&receivers)));
+            let (append_sender, appends) = channel::<Message>();
             let (handle, busy) = (node.handle(), Arc::clone(&busy));
             thread::spawn(move || {
                 while let Ok(first) = appends.recv() {
@@ -76,10 +76,10 @@ impl TwoStreams {
                     busy[id as usize - 1].store(false, Ordering::SeqCst);
                 }
             });
-            receivers.lock().unwrap().insert(NodeId(id), (log, node.handle()));
+            receivers.lock().unwrap().insert(NodeId(id), (append_sender, node.handle()));
             node
         });
-        TwoStreams { nodes: nodes.collect(), disks, busy }
+        AppendThreadCluster { nodes: nodes.collect(), disks, busy }
     }
 }
 
@@ -105,31 +105,31 @@ fn many_threads_propose_and_read_on_every_node_while_leadership_moves() {
 
 #[test]
 fn many_threads_propose_and_read_with_a_separate_thread_for_appends() {
-    let cluster = TwoStreams::start();
+    let cluster = AppendThreadCluster::start();
     propose_and_read_on_every_node(&handles(&cluster.nodes));
 }
 
 /// Blocks a sync of a follower's disk. Returns the id of the leader and the index of that follower
 /// in `nodes`.
-fn hold_a_sync(nodes: &[Handle<Ledger>], disks: &[SimulatedDisk]) -> (NodeId, usize) {
+fn hold_a_follower_sync(nodes: &[Handle<Ledger>], disks: &[SimulatedDisk]) -> (NodeId, usize) {
     apply_on_leader(nodes, "first");
     let leader = leader(nodes).expect("a leader has just applied a command").id();
-    let slow = if leader == NodeId(1) { 1 } else { 0 };
-    disks[slow].hold_syncs();
+    let slow_follower = if leader == NodeId(1) { 1 } else { 0 };
+    disks[slow_follower].hold_syncs();
     apply_on_leader(nodes, "second");
-    disks[slow].wait_for_held_sync(".log");
-    (leader, slow)
+    disks[slow_follower].wait_for_held_sync(".log");
+    (leader, slow_follower)
 }
 
 /// While a sync of a follower is blocked, only its append thread waits. Heartbeats are still
 /// handled.
 #[test]
 fn only_the_append_thread_waits_for_the_disk() {
-    let TwoStreams { nodes, disks, busy } = TwoStreams::start();
+    let AppendThreadCluster { nodes, disks, busy } = AppendThreadCluster::start();
     let nodes = handles(&nodes);
-    let (leader, slow) = hold_a_sync(&nodes, &disks);
-    let (disk, node) = (&disks[slow], &nodes[slow]);
-    let is_busy = || busy[slow].load(Ordering::SeqCst);
+    let (leader, slow_follower) = hold_a_follower_sync(&nodes, &disks);
+    let (disk, node) = (&disks[slow_follower], &nodes[slow_follower]);
+    let is_busy = || busy[slow_follower].load(Ordering::SeqCst);
     let busy_before = is_busy();
     // Wait until the follower has kept hearing from the leader for three election timeouts.
     let term = node.status().core.term;
@@ -148,24 +148,24 @@ fn only_the_append_thread_waits_for_the_disk() {
     wait_until(node, |status| status.core.durable == status.core.last.index);
 }
 
-/// If the last sync was slow, the append thread does not wait for the next sync. It keeps receiving
-/// appends, so that the leader does not consider them lost. These appends are written with the next
-/// batch.
+/// If the last sync was slow, the append thread does not wait for the next sync. The thread keeps
+/// receiving appends, so that the leader does not consider them lost. These appends are written
+/// with the next batch.
 ///
 /// On a busy machine another, quick sync can happen in between, and then the disk counts as fast
 /// again. So the test allows several attempts.
 #[test]
 fn no_thread_waits_for_a_disk_that_is_known_to_be_slow() {
-    let is_free = (0..20).any(|_| append_thread_is_free_after_a_slow_sync());
-    assert!(is_free, "the append thread waits for a slow disk");
+    let was_ever_free = (0..20).any(|_| append_thread_is_free_after_a_slow_sync());
+    assert!(was_ever_free, "the append thread waits for a slow disk");
 }
 
 /// Causes a slow sync, blocks the next one, and returns whether the append thread becomes free.
 fn append_thread_is_free_after_a_slow_sync() -> bool {
-    let TwoStreams { nodes, disks, busy } = TwoStreams::start();
+    let AppendThreadCluster { nodes, disks, busy } = AppendThreadCluster::start();
     let nodes = handles(&nodes);
-    let (_, slow) = hold_a_sync(&nodes, &disks);
-    let (disk, node) = (&disks[slow], &nodes[slow]);
+    let (_, slow_follower) = hold_a_follower_sync(&nodes, &disks);
+    let (disk, node) = (&disks[slow_follower], &nodes[slow_follower]);
     thread::sleep(Duration::from_millis(20));
     disk.release_syncs();
     wait_until(node, |status| status.core.durable == status.core.last.index);
@@ -174,7 +174,7 @@ fn append_thread_is_free_after_a_slow_sync() -> bool {
     disk.wait_for_held_sync(".log");
     // The thread may still be handing the write over to another thread.
     let deadline = Instant::now() + Duration::from_millis(200);
-    let is_free = || !busy[slow].load(Ordering::SeqCst);
+    let is_free = || !busy[slow_follower].load(Ordering::SeqCst);
     while !is_free() && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(1));
     }
@@ -193,12 +193,15 @@ fn propose_and_read_on_every_node(nodes: &[Handle<Ledger>]) {
                     let count = apply_on_leader(nodes, &format!("{client}:{number}"));
                     applied.fetch_max(count, Ordering::SeqCst);
                     // The read must see at least the commands that were acknowledged before it.
-                    let (known, node) = (applied.load(Ordering::SeqCst), &nodes[number % 3]);
+                    let (acknowledged, node) = (applied.load(Ordering::SeqCst), &nodes[number % 3]);
                     let read = node.read_before(Some(Instant::now() + TIMEOUT), |ledger| {
                         ledger.commands.len()
                     });
                     if let Ok(seen) = read.wait() {
-                        assert!(known <= seen, "{seen} seen after {known} were acknowledged");
+                        assert!(
+                            acknowledged <= seen,
+                            "{seen} seen after {acknowledged} were acknowledged"
+                        );
                     }
                 }
             });
@@ -218,7 +221,7 @@ fn propose_and_read_on_every_node(nodes: &[Handle<Ledger>]) {
         let read = node.read_before(Some(Instant::now() + TIMEOUT), |ledger| {
             ledger.commands.iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect()
         });
-        let commands: Vec<String> = read.wait().expect("a quorum answers");
+        let commands: Vec<String> = read.wait().expect("the read was not confirmed by a quorum");
         assert_eq!(
             commands.len(),
             CLIENTS * PROPOSALS_PER_CLIENT,
@@ -235,16 +238,16 @@ fn propose_and_read_on_every_node(nodes: &[Handle<Ledger>]) {
     }
 }
 
-/// A state machine that panics when it applies a command, if `panics` is set.
+/// A state machine that panics when it applies a command, if `should_panic` is set.
 struct MayPanic {
-    panics: bool,
+    should_panic: bool,
 }
 
 impl StateMachine for MayPanic {
     type Reply = ();
 
     fn apply(&mut self, _at: LogPosition, _command: &Bytes) {
-        assert!(!self.panics, "this state machine panics");
+        assert!(!self.should_panic, "this state machine panics");
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
@@ -261,7 +264,7 @@ fn a_panic_while_stepping_a_node_ends_only_that_node() {
     let network = InMemoryNetwork::new();
     let running: Vec<Node<MayPanic>> = (1..=3)
         .map(|id| {
-            let (disk, state) = (SimulatedDisk::default(), MayPanic { panics: id == 3 });
+            let (disk, state) = (SimulatedDisk::default(), MayPanic { should_panic: id == 3 });
             let node = start_with(&disk, id, 3, options(), network.transport(), state);
             network.connect(NodeId(id), node.handle());
             node
@@ -293,7 +296,7 @@ fn a_panic_while_stepping_a_node_ends_only_that_node() {
     }
 }
 
-/// Records the threads that send messages. These are the threads that step a node.
+/// Records the threads that send messages. A thread that sends a message has stepped a node.
 struct RecordingTransport<T> {
     inner: T,
     senders: Arc<Mutex<Vec<ThreadId>>>,
@@ -323,7 +326,7 @@ fn client_steps_node(step_on_caller: bool) -> (bool, bool) {
     let nodes = handles(&running);
     let me = thread::current().id();
     let has_stepped = || senders.lock().unwrap().contains(&me);
-    // Try several times, because the raft thread may be faster.
+    // Try several times, because the node's own raft thread might step the node first.
     let proposing = (0..100).any(|number| {
         apply_on_leader(&nodes, &format!("{number}"));
         has_stepped()
@@ -331,7 +334,7 @@ fn client_steps_node(step_on_caller: bool) -> (bool, bool) {
     senders.lock().unwrap().clear();
     let reading = nodes.iter().cycle().take(100).any(|node| {
         let read = node.read_before(Some(Instant::now() + TIMEOUT), |_| ());
-        read.wait().expect("a quorum answers");
+        read.wait().expect("the read was not confirmed by a quorum");
         has_stepped()
     });
     (proposing, reading)

@@ -2,8 +2,9 @@
 //! removed. The numbers are those of the table in `docs/raft.md`, which also lists the tests in
 //! other files.
 //!
-//! `Story` runs the commands listed in `support/script.rs`. `story.forge(from, to, term, body)`
-//! injects a message. `5@2` is the entry at index 5 with term 2, and `n1@2` is node 1 in term 2.
+//! A `Story` is a scripted test of a simulated cluster; `support/script.rs` lists its commands.
+//! `story.forge(from, to, term, body)` injects a message. `5@2` is the entry at index 5 with term
+//! 2, and `n1@2` is node 1 in term 2.
 
 use std::fs;
 use std::path::Path;
@@ -30,10 +31,10 @@ fn append(prev: (u64, u64), entries: Vec<Entry>, commit: u64) -> Body {
     Body::Append { prev: at(prev.0, prev.1), entries, commit: Index(commit) }
 }
 
-/// A story with only node 1, set up by the arguments `node` of the story command `node`. The tests
-/// forge the messages of its peers.
-fn follower(node: &str) -> Story {
-    Story::of(&format!("node 1 {node}"))
+/// A story with only node 1, created by the story command `node 1 <arguments>`. The tests forge the
+/// messages of its peers.
+fn follower(arguments: &str) -> Story {
+    Story::of(&format!("node 1 {arguments}"))
 }
 
 /// pitfall 1: a new leader changes the membership only after an entry of its own term is committed.
@@ -64,7 +65,7 @@ fn pitfall_7_the_next_leader_leaves_a_joint_membership() {
 /// pitfall 8: the leader appends only one entry to end a joint membership, however long that entry
 /// takes to commit.
 #[test]
-fn pitfall_8_a_joint_membership_is_left_once() {
+fn pitfall_8_only_one_entry_ends_a_joint_membership() {
     let mut story = Story::of("cluster 3\nlead 1\nhold append\nremove 1 3\ndeliver append\nsettle");
     let last = story.status(1).last;
     assert!(!story.status(1).membership.is_joint());
@@ -93,7 +94,7 @@ fn pitfall_10_a_removed_leader_stops_leading() {
 fn pitfall_11_a_removed_leader_commits_its_removal() {
     let mut story = Story::of("cluster 3\nlead 1\nhold append\nremove 1 1\ndeliver append\nsettle");
     assert_eq!(story.voters(1), [2, 3]);
-    assert!(story.leads(1), "its removal is not committed yet");
+    assert!(story.leads(1), "n1 must lead until its removal is committed");
     story.run("run 300ms");
     assert!(story.leads(1));
     story.run("free\nrun 1s");
@@ -103,7 +104,7 @@ fn pitfall_11_a_removed_leader_commits_its_removal() {
 
 /// pitfall 2: a node uses the newest membership in its log, even if it is not applied.
 #[test]
-fn pitfall_2_unapplied_membership_decides() {
+fn pitfall_2_an_unapplied_membership_is_in_force() {
     let mut story = Story::of(
         "voters 1 2 3\nnode 1 log=1,1 at 2 voters 1 2 3 4 5\nnode 2 log=1,1 at 2 voters 1 2 3 4 5",
     );
@@ -115,7 +116,7 @@ fn pitfall_2_unapplied_membership_decides() {
     );
 }
 
-/// pitfall 3: if a membership is removed from the log, the one before it is in force again.
+/// pitfall 3: if a membership is removed from the log, the previous membership is in force again.
 #[test]
 fn pitfall_3_truncation_reverts_the_membership() {
     let mut story = follower("log=1,2 at 2 voters 1 2 3 4 5");
@@ -127,7 +128,7 @@ fn pitfall_3_truncation_reverts_the_membership() {
 /// pitfall 4: if two memberships are removed together, the one before both is in force again. This
 /// also works after a restart.
 #[test]
-fn pitfall_4_two_memberships_are_cut_at_once() {
+fn pitfall_4_two_memberships_are_truncated_at_once() {
     let mut story = follower("log=1,2,2 at 2 voters 1 2 3 4 outgoing 1 2 3 at 3 voters 1 2 3 4");
     story.run("crash 1\nrestart 1");
     assert_eq!(story.voters(1), [1, 2, 3, 4]);
@@ -159,7 +160,7 @@ fn pitfall_6_restart_keeps_an_uncommitted_membership() {
     assert_eq!(story.voters(1), [1, 2, 3, 4, 5]);
 }
 
-/// pitfall 12: a node votes even if the newest membership in its log does not include it, because
+/// pitfall 12: a node votes even if it is not a member of the newest membership in its log, because
 /// the candidate may have a newer membership.
 #[test]
 fn pitfall_12_a_node_outside_its_own_membership_votes() {
@@ -228,9 +229,9 @@ fn pitfall_17_an_isolated_leader_is_replaced() {
 /// votes.
 #[test]
 fn pitfall_18_pre_vote_is_no_vote() {
-    let mut story = Story::of("cluster 3\nshow writes\ncampaign 1\ndeliver pre-vote");
-    let output = story.run("drop\nstatus");
-    assert!(!output.contains("writes"), "{output}");
+    let mut story = Story::of("cluster 3\nshow writes");
+    let output = story.run("campaign 1\ndeliver pre-vote\ndrop");
+    assert!(output.contains("pre-vote") && !output.contains("writes"), "{output}");
     assert!((1..=3).all(|node| story.status(node).term == Term(1)));
 
     // An answer to a pre-vote of another term is ignored.
@@ -250,10 +251,11 @@ fn pitfall_18_pre_vote_is_no_vote() {
         2,
         Body::PreVoteReply { granted: true, request_term: Term(2), removed: None },
     );
-    assert_eq!(story.status(2).role, RoleName::Candidate, "no vote has been granted");
+    assert_eq!(story.status(2).role, RoleName::Candidate, "a pre-vote must not count as a vote");
 }
 
-/// pitfall 19: a transfer is not stopped by pre-vote or by recent contact with the leader.
+/// pitfall 19: a leadership transfer is not stopped by pre-vote or by recent contact with the
+/// leader.
 #[test]
 fn pitfall_19_pre_vote_does_not_stop_a_transfer() {
     let story = Story::of("cluster 3\nlead 1\nrun 75ms\ntransfer 1 2\nsettle");
@@ -263,7 +265,7 @@ fn pitfall_19_pre_vote_does_not_stop_a_transfer() {
 
 /// pitfall 20: pre-vote grants that arrive late do not make a leader campaign again.
 #[test]
-fn pitfall_20_late_pre_votes_do_not_move_a_leader() {
+fn pitfall_20_late_pre_votes_do_not_make_a_leader_campaign() {
     let mut story =
         Story::of("cluster 3\ncampaign 1\ndeliver pre-vote\ncopy pre-vote-reply\nsettle");
     let term = story.status(1).term;
@@ -300,13 +302,13 @@ fn pitfall_21_term_and_vote_are_one_write() {
 /// pitfall 22: a node that refuses a vote still adopts the higher term. It can then vote for
 /// another candidate of that term.
 #[test]
-fn pitfall_22_a_higher_term_seen_is_not_a_vote_given() {
+fn pitfall_22_a_refused_vote_leaves_the_vote_of_that_term_free() {
     let mut story = follower("log=1,1,2 term=2");
-    let behind = Body::RequestVote { last: at(2, 1), transfer: false };
-    let output = story.forge(2, 1, 3, behind);
+    let outdated_request = Body::RequestVote { last: at(2, 1), transfer: false };
+    let output = story.forge(2, 1, 3, outdated_request);
     assert!(output.contains("n1@3 -> n2 vote refused"), "{output}");
-    let better = Body::RequestVote { last: at(3, 2), transfer: false };
-    let output = story.forge(3, 1, 3, better);
+    let up_to_date_request = Body::RequestVote { last: at(3, 2), transfer: false };
+    let output = story.forge(3, 1, 3, up_to_date_request);
     assert!(output.contains("n1@3 -> n3 vote granted"), "{output}");
 }
 
@@ -323,7 +325,7 @@ fn pitfall_23_partial_connectivity_keeps_the_leader() {
 
 /// pitfall 25: being stored on a majority is not enough to commit an entry of an older term.
 #[test]
-fn pitfall_25_figure_8() {
+fn pitfall_25_a_majority_does_not_commit_an_entry_of_an_older_term() {
     let mut story = Story::of(
         "config append_bytes_max=1\nvoters 1 2 3 4 5\nnode 1 log=1,2 term=3\nnode 2 log=1,2 term=3\n\
          node 3 term=3\nnode 4 term=3\nnode 5 log=1,3 term=3\ncut 5\ncut 2\nhold append\nlead 1\n\
@@ -335,7 +337,8 @@ fn pitfall_25_figure_8() {
         Index(0),
         "2@2 is on n1, n3 and n4, but is of an older term"
     );
-    // A node without this entry can still be elected and overwrite it.
+    // As in figure 8 of the Raft paper, a node without this entry can still be elected and
+    // overwrite the entry.
     story.run("crash 1\ntick 1s\ndrop\nheal\nfree\ncampaign 5\nsettle\nlead 5\nrun 1s");
     assert_eq!(story.log(3)[1], (2, 3));
 }
@@ -363,7 +366,7 @@ fn pitfall_26_nothing_but_a_conflict_cuts_the_log() {
 /// pitfall 27: a follower acknowledges only up to the last entry of the append. Later entries in
 /// its log may differ from the leader's.
 #[test]
-fn pitfall_27_acknowledges_only_what_was_covered() {
+fn pitfall_27_a_follower_acknowledges_only_up_to_the_end_of_the_append() {
     let mut story = follower("log=1,1,1,1,1 term=1");
     let output = story.forge(2, 1, 2, append((2, 1), vec![entry(3, 1)], 0));
     assert!(output.contains("n1@2 -> n2 ack 3"), "{output}");
@@ -489,10 +492,10 @@ fn pitfall_34_the_term_is_written_with_its_entry() {
     assert_eq!(write.entries, [entry(2, 6)]);
 }
 
-/// pitfall 35: a follower commits only entries that are verified to match the log of the current
+/// pitfall 35: a follower commits only entries that are known to match the log of the current
 /// leader.
 #[test]
-fn pitfall_35_commit_is_bounded_by_what_was_verified() {
+fn pitfall_35_a_follower_commits_only_entries_known_to_match() {
     let mut story = follower("log=1,1,1,1 term=1");
     assume_committed(&mut story, 2);
     story.forge(
@@ -501,15 +504,15 @@ fn pitfall_35_commit_is_bounded_by_what_was_verified() {
         2,
         Body::Heartbeat { round: 1, commit: Index(100), leader_commit: Index(100) },
     );
-    assert_eq!(story.status(1).committed, Index(0), "no entry was verified in this term");
+    assert_eq!(story.status(1).committed, Index(0), "no entry is known to match yet");
     story.forge(2, 1, 2, append((1, 1), vec![entry(2, 1)], 100));
-    assert_eq!(story.status(1).committed, Index(2), "3@1 and 4@1 were not verified");
+    assert_eq!(story.status(1).committed, Index(2), "3@1 and 4@1 are not known to match");
 }
 
-/// pitfall 36: after a restart, the commit index may be below the entries that the node had
-/// applied. The node must apply them again.
+/// pitfall 36: after a restart, the commit index can be lower than the index that the node had
+/// applied before. The node must apply those entries again.
 #[test]
-fn pitfall_36_crash_after_apply() {
+fn pitfall_36_a_restarted_node_applies_its_entries_again() {
     let mut story = Story::of("cluster 3\nlead 1\nput 1 a\nsettle\nrun 75ms");
     assert_eq!(story.applied(3), ["a"]);
     story.run("crash 3\nrestart 3");
@@ -537,9 +540,9 @@ fn pitfall_38_the_limit_of_uncommitted_bytes_spans_terms() {
     let refused = story.propose(1, "one more");
     assert_eq!(story.cluster.outcomes[&refused], Outcome::Refused(ProposalRefusal::Busy));
     story.run("free\nsettle");
-    let taken = story.propose(1, "now");
+    let accepted = story.propose(1, "now");
     story.run("settle");
-    assert!(matches!(story.cluster.outcomes[&taken], Outcome::Applied { .. }));
+    assert!(matches!(story.cluster.outcomes[&accepted], Outcome::Applied { .. }));
 }
 
 /// pitfall 39: a received snapshot that ends inside the log does not remove the entries after it.
@@ -611,20 +614,20 @@ fn pitfall_43_two_snapshots_in_quick_succession() {
     let (first, data) = snapshot(at(5, 1), membership());
     story.forge(2, 1, 1, Body::InstallSnapshot { meta: first, offset: 0, data });
     let (second, data) = snapshot(at(9, 1), membership());
-    let again = Body::InstallSnapshot { meta: second, offset: 0, data };
-    story.forge(2, 1, 1, again.clone());
+    let install_second = Body::InstallSnapshot { meta: second, offset: 0, data };
+    story.forge(2, 1, 1, install_second.clone());
     story.run("free-sync 1");
     assert_eq!(story.status(1).snapshot, at(5, 1));
-    story.forge(2, 1, 1, again.clone());
+    story.forge(2, 1, 1, install_second.clone());
     story.run("free-restore 1");
-    story.forge(2, 1, 1, again);
+    story.forge(2, 1, 1, install_second);
     assert_eq!(story.status(1).snapshot, at(9, 1));
     assert_eq!(story.cluster.replica(NodeId(1)).applied(), Index(9));
 }
 
 /// pitfall 45: a leader that compacted its whole log can still bring a follower up to date.
 #[test]
-fn pitfall_45_an_idle_leader_compacted_to_its_end_feeds_a_follower() {
+fn pitfall_45_a_fully_compacted_leader_still_updates_a_follower() {
     let story = Story::of(
         "cluster 3\nlead 1\ncut 3\nput 1 a b\nsettle\nsnapshot 1\ncrash 3\nrestart 3\nheal\nrun 2s",
     );
@@ -634,7 +637,7 @@ fn pitfall_45_an_idle_leader_compacted_to_its_end_feeds_a_follower() {
 /// pitfall 45: a snapshot that becomes due while another is being written is taken later. No
 /// snapshot is taken twice at the same position.
 #[test]
-fn pitfall_45_a_snapshot_that_is_being_built_hides_no_later_one() {
+fn pitfall_45_a_snapshot_in_progress_does_not_prevent_the_next() {
     let mut story = Story::of(
         "config snapshot_entries=3\ncluster 1\nrun 1ms\nhold-snapshot 1\nput 1 a b c\nput 1 d e f g",
     );
@@ -705,9 +708,16 @@ fn pitfall_54_old_answers_confirm_no_read() {
 fn pitfall_54_ids_differ_across_a_restart() {
     let mut story = Story::of("cluster 3\nlead 1\nread 2");
     let id = |story: &Story| {
-        let kind =
-            |flight: &&crate::support::wire::InTransit| flight.message.body == Body::ReadIndex;
-        story.cluster.wire.iter().find(kind).map(|flight| flight.message.id).expect("a request")
+        let is_read = |in_transit: &&crate::support::wire::InTransit| {
+            in_transit.message.body == Body::ReadIndex
+        };
+        story
+            .cluster
+            .wire
+            .iter()
+            .find(is_read)
+            .map(|in_transit| in_transit.message.id)
+            .expect("a request")
     };
     let first = id(&story);
     story.run("drop\ncrash 2\nrestart 2\nrun 75ms\nread 2");
@@ -728,20 +738,21 @@ fn pitfall_55_a_late_order_to_campaign_is_ignored() {
     assert_eq!(story.status(2).term, Term(3), "a valid request must start an election");
 }
 
-/// pitfall 57: a transfer to a node that does not answer ends after one election timeout.
+/// pitfall 57: a leadership transfer to a node that does not answer ends after one election
+/// timeout.
 #[test]
 fn pitfall_57_a_transfer_times_out() {
     let mut story = Story::of("cluster 3\nlead 1\ncut 2\ntransfer 1 2");
-    let during = story.propose(1, "during");
+    let during_transfer = story.propose(1, "during");
     story.run("run 400ms");
-    let after = story.propose(1, "after");
+    let after_transfer = story.propose(1, "after");
     story.run("settle");
     let Cluster { outcomes, transfers, .. } = story.cluster;
     assert_eq!(
-        outcomes[&during],
+        outcomes[&during_transfer],
         Outcome::Refused(ProposalRefusal::Transferring { to: NodeId(2) })
     );
-    assert!(matches!(outcomes[&after], Outcome::Applied { .. }));
+    assert!(matches!(outcomes[&after_transfer], Outcome::Applied { .. }));
     assert!(transfers.into_values().eq([Err(TransferFailure::TimedOut)]));
 }
 
@@ -771,7 +782,7 @@ fn the_table_of_pitfalls_names_the_tests() {
     for row in 1..=58 {
         assert!(rows.iter().any(|line| line.starts_with(&format!("| {row} |"))), "no row {row}");
     }
-    let mut found = 0;
+    let mut test_count = 0;
     for row in &rows {
         let mut file = String::new();
         for word in row.split('`').skip(1).step_by(2) {
@@ -783,11 +794,11 @@ fn the_table_of_pitfalls_names_the_tests() {
                     file.contains(&format!("fn {word}()")),
                     "{word} is not in the file that the page names"
                 );
-                found += 1;
+                test_count += 1;
             }
         }
     }
-    assert!(50 <= found, "only {found} tests found");
+    assert!(50 <= test_count, "only {test_count} tests found");
     let functions = include_str!("pitfalls.rs").lines().filter_map(|line| line.strip_prefix("fn "));
     for test in functions.filter(|line| line.starts_with("pitfall_")) {
         let name = test.split('(').next().unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Creates a new cluster from the data directory of a stopped node. All data of the node must be in
 //! the new directory, the old directory must not change, and a crash must not leave an incomplete
-//! directory that looks complete.
+//! directory that looks complete. A directory looks complete once it has the file META, which
+//! stores the ids of the node and its cluster.
 
 use std::sync::Arc;
 
@@ -20,16 +21,16 @@ use raft_core::storage::meta::{DataDir, Meta};
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::types::{LogPosition, NodeId};
 
-/// A state machine that collects the pieces of the restored snapshot, followed by the commands
-/// applied after it.
+/// A state machine that collects the byte strings of the restored snapshot, followed by the
+/// commands applied after it.
 #[derive(Default, Debug, PartialEq, Eq)]
-struct Words(Vec<Bytes>);
+struct CommandList(Vec<Bytes>);
 
-impl StateMachine for Words {
+impl StateMachine for CommandList {
     type Reply = ();
 
-    fn apply(&mut self, _at: LogPosition, word: &Bytes) {
-        self.0.push(word.clone());
+    fn apply(&mut self, _at: LogPosition, bytes: &Bytes) {
+        self.0.push(bytes.clone());
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
@@ -39,7 +40,7 @@ impl StateMachine for Words {
     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
         match step {
             Restore::Begin => self.0.clear(),
-            Restore::Piece(word) => self.0.push(word),
+            Restore::Piece(bytes) => self.0.push(bytes),
             Restore::End => {}
         }
         Ok(())
@@ -47,7 +48,7 @@ impl StateMachine for Words {
 }
 
 /// The disk of a node that ran these storage steps and then stopped.
-fn stopped(steps: &[Step]) -> SimulatedDisk {
+fn disk_of_stopped_node(steps: &[Step]) -> SimulatedDisk {
     let disk = formed_disk();
     meta().store(&disk).unwrap();
     let run = Run::execute(&disk, steps);
@@ -57,7 +58,7 @@ fn stopped(steps: &[Step]) -> SimulatedDisk {
 }
 
 /// The commands of the test entries at these positions, given as (index, term).
-fn words(of: &[(u64, u64)]) -> Vec<Bytes> {
+fn commands_at(of: &[(u64, u64)]) -> Vec<Bytes> {
     let command = |&(index, term): &(u64, u64)| match entry(index, term, 700).payload {
         raft_core::types::Payload::Command(command) => command,
         other => panic!("{other:?}"),
@@ -65,16 +66,17 @@ fn words(of: &[(u64, u64)]) -> Vec<Bytes> {
     of.iter().map(command).collect()
 }
 
-fn read(disk: &SimulatedDisk) -> (StoppedNode, LogSummary, Words) {
-    let mut words = Words::default();
+fn read(disk: &SimulatedDisk) -> (StoppedNode, LogSummary, CommandList) {
+    let mut state = CommandList::default();
     let node = StoppedNode::open(disk.handle()).unwrap();
-    let log = node.restore(&mut words).unwrap();
-    (node, log, words)
+    let log = node.restore(&mut state).unwrap();
+    (node, log, state)
 }
 
+/// Creates a recovered directory on `disk` from the stopped node on `from`.
 fn create(disk: &SimulatedDisk, from: &SimulatedDisk) -> Result<Meta, RecoverError> {
-    let (node, log, words) = read(from);
-    create_recovered(&disk.handle(), &node, &log, &words, &options(5))
+    let (node, log, state) = read(from);
+    create_recovered(&disk.handle(), &node, &log, &state, &options(5))
 }
 
 /// Opens the new directory as a starting node would, and compares its contents with the old
@@ -105,26 +107,26 @@ fn recover(old: &SimulatedDisk) {
 }
 
 #[test]
-fn a_log_without_a_snapshot() {
-    let old = stopped(&[Step::Write(vec![entries(1, 1, 2, 4, 700)])]);
+fn a_log_without_a_snapshot_is_recovered() {
+    let old = disk_of_stopped_node(&[Step::Write(vec![entries(1, 1, 2, 4, 700)])]);
     let (_, log, found) = read(&old);
     assert_eq!((log.last, log.snapshot), (at(4, 1), None));
-    assert_eq!(found.0, words(&[(2, 1), (3, 1), (4, 1)]));
+    assert_eq!(found.0, commands_at(&[(2, 1), (3, 1), (4, 1)]));
     recover(&old);
 }
 
 #[test]
-fn a_snapshot_and_a_log() {
+fn a_snapshot_and_the_log_after_it_are_recovered() {
     let steps = [
         Step::Write(vec![entries(1, 1, 2, 4, 700)]),
         Step::Snapshot(at(3, 1), 2),
         Step::Write(vec![entries(3, 1, 5, 6, 700)]),
     ];
-    let old = stopped(&steps);
+    let old = disk_of_stopped_node(&steps);
     let (_, log, found) = read(&old);
     assert_eq!((log.last, log.snapshot), (at(6, 1), Some(at(3, 1))));
     let mut expected = vec![Bytes::from("our state at 3@1")];
-    expected.extend(words(&[(4, 1), (5, 1), (6, 1)]));
+    expected.extend(commands_at(&[(4, 1), (5, 1), (6, 1)]));
     assert_eq!(found.0, expected);
     recover(&old);
     // A recovered directory can be recovered again.
@@ -136,7 +138,7 @@ fn a_snapshot_and_a_log() {
 /// The machine crashes while it writes the last batch. Recovery must succeed whichever part of that
 /// batch survives, and must keep all earlier entries.
 #[test]
-fn a_torn_tail() {
+fn a_log_with_a_torn_last_batch_is_recovered() {
     let disk = formed_disk();
     meta().store(&disk).unwrap();
     let steps = [entries(1, 1, 2, 3, 700), entries(2, 1, 4, 6, 700)];
@@ -144,29 +146,32 @@ fn a_torn_tail() {
     storage.write(&steps[..1]).unwrap();
     disk.fail_nth(OpKind::Sync, 1);
     storage.write(&steps[1..]).unwrap_err();
-    let mut ends = Vec::new();
+    let mut log_ends = Vec::new();
     for (_, old) in disk.crash_images() {
         let (_, log, found) = read(&old);
-        assert!(found.0.starts_with(&words(&[(2, 1), (3, 1)])));
-        ends.push(log.last);
+        assert!(found.0.starts_with(&commands_at(&[(2, 1), (3, 1)])));
+        log_ends.push(log.last);
         recover(&old);
     }
-    assert!(ends.contains(&at(3, 1)) && ends.contains(&at(6, 1)), "{ends:?}");
+    assert!(log_ends.contains(&at(3, 1)) && log_ends.contains(&at(6, 1)), "{log_ends:?}");
 }
 
 #[test]
 fn a_crash_leaves_no_directory_that_looks_complete() {
-    let old = stopped(&[Step::Write(vec![entries(1, 1, 2, 4, 700)]), Step::Snapshot(at(3, 1), 2)]);
-    let whole = SimulatedDisk::default();
-    create(&whole, &old).unwrap();
-    let mut complete = 0;
-    for operations in 0..whole.ops() {
+    let old = disk_of_stopped_node(&[
+        Step::Write(vec![entries(1, 1, 2, 4, 700)]),
+        Step::Snapshot(at(3, 1), 2),
+    ]);
+    let without_crash = SimulatedDisk::default();
+    create(&without_crash, &old).unwrap();
+    let mut images_with_meta = 0;
+    for operations in 0..without_crash.ops() {
         let new = SimulatedDisk::default();
         new.stop_after_ops(Some(operations));
         create(&new, &old).unwrap_err();
         for (_, image) in new.crash_images() {
             if Meta::load(&image).unwrap().is_some() {
-                complete += 1;
+                images_with_meta += 1;
                 assert_recovered(&image, &old);
             } else if !image.paths().is_empty() {
                 let refused = StoppedNode::open(image.handle()).err();
@@ -174,7 +179,10 @@ fn a_crash_leaves_no_directory_that_looks_complete() {
             }
         }
     }
-    assert!(0 < complete, "META may be durable before its sync has returned");
+    assert!(
+        0 < images_with_meta,
+        "no crash left a META file, so no complete directory was checked"
+    );
 }
 
 /// An attempt to form a new cluster from a backup fails while META is written, and leaves a
@@ -183,7 +191,7 @@ fn a_crash_leaves_no_directory_that_looks_complete() {
 fn a_directory_can_join_after_an_unfinished_restore() {
     let disk = SimulatedDisk::default();
     let mut dir = DataDir::open(disk.handle(), Some("node7"), NODE.0).unwrap();
-    let state = Words(words(&[(2, 1)]));
+    let state = CommandList(commands_at(&[(2, 1)]));
     disk.fail_nth(OpKind::Rename, 3);
     form_with_state(&mut dir, &membership(), at(9, 3), &state, &options(1)).unwrap_err();
     assert!(disk.paths().contains(&"snap/9-3.snap".to_owned()), "{:?}", disk.paths());
@@ -194,14 +202,14 @@ fn a_directory_can_join_after_an_unfinished_restore() {
 }
 
 #[test]
-fn directories_that_cannot_be_recovered() {
+fn a_directory_that_is_in_use_or_has_no_data_is_refused() {
     let open = |disk: &SimulatedDisk| StoppedNode::open(disk.handle()).err();
     let disk = SimulatedDisk::default();
     assert!(matches!(open(&disk), Some(RecoverError::NoData)), "the directory is empty");
     Meta::create("node7", 7).store(&disk).unwrap();
     assert!(matches!(open(&disk), Some(RecoverError::NoData)), "META has no cluster id");
 
-    let disk = stopped(&[]);
+    let disk = disk_of_stopped_node(&[]);
     let running = DataDir::open(disk.handle(), None, 1).unwrap();
     let locked = open(&disk);
     assert!(matches!(locked, Some(RecoverError::Storage(StorageError::Locked { .. }))));
@@ -214,6 +222,6 @@ fn directories_that_cannot_be_recovered() {
     assert_eq!(joined.meta().node_id, NodeId(8));
     drop(joined);
     let node = StoppedNode::open(disk).unwrap();
-    let nothing = node.restore(&mut Words::default());
-    assert!(matches!(nothing, Err(RecoverError::NoData)), "{nothing:?}");
+    let result = node.restore(&mut CommandList::default());
+    assert!(matches!(result, Err(RecoverError::NoData)), "{result:?}");
 }

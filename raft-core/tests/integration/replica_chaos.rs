@@ -1,7 +1,7 @@
-//! Random runs of a small cluster with crashes, cut links, blocked disks, snapshots and transfers.
-//! At the end, all answers to clients must be true: a command reported as applied is in the state
-//! exactly once, a command refused or reported as not applied is not in the state, and each read
-//! saw all commands that were acknowledged before it.
+//! Random runs of a small cluster with crashes, cut links, blocked disks, snapshots and leadership
+//! transfers. At the end, all answers to clients must be true: a command reported as applied is in
+//! the state exactly once, a command refused or reported as not applied is not in the state, and
+//! each read saw all commands that were acknowledged before it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,13 +32,13 @@ struct Run {
     reads: BTreeMap<u64, usize>,
 }
 
-fn frequent_snapshots(config: &mut Config) {
+fn use_frequent_snapshots(config: &mut Config) {
     config.snapshot_entries = 7;
     config.retained_bytes_min = 0;
     config.chunk_bytes = 50;
 }
 
-fn snapshots_and_kept_log(config: &mut Config) {
+fn use_rare_snapshots_and_keep_log(config: &mut Config) {
     config.snapshot_entries = 20;
     config.retained_bytes_min = 500;
     config.inflight_bytes_max = 100;
@@ -52,7 +52,7 @@ fn all_answers_to_clients_are_true() {
         for _ in 0..ACTIONS {
             run.act();
         }
-        run.heal();
+        run.heal_and_wait();
         for (sum, count) in outcomes.iter_mut().zip(run.check(seed)) {
             *sum += count;
         }
@@ -68,7 +68,8 @@ impl Run {
     fn new(seed: u64) -> Run {
         let mut random = Rng::new(seed);
         let size = [1, 3, 3, 5][random.below(4) as usize];
-        let config = [frequent_snapshots, snapshots_and_kept_log][random.below(2) as usize];
+        let config =
+            [use_frequent_snapshots, use_rare_snapshots_and_keep_log][random.below(2) as usize];
         let cluster = new_cluster_with(size, config);
         Run { cluster, random, size, commands: BTreeMap::new(), reads: BTreeMap::new() }
     }
@@ -82,26 +83,26 @@ impl Run {
     }
 
     fn act(&mut self) {
-        let (who, other) = (self.random_node(), self.random_node());
+        let (target, other) = (self.random_node(), self.random_node());
         match self.random.below(100) {
-            0..35 if self.is_up(who) => self.propose(who),
-            35..45 if self.is_up(who) => self.read(who),
+            0..35 if self.is_up(target) => self.propose(target),
+            35..45 if self.is_up(target) => self.read(target),
             45..49 => {
-                self.cluster.cut.insert((who, other));
+                self.cluster.cut.insert((target, other));
             }
-            49..51 => self.cluster.isolate(who),
+            49..51 => self.cluster.isolate(target),
             51..56 => self.cluster.cut.clear(),
-            56..58 if self.is_up(who) => self.cluster.crash(who),
-            58..64 if !self.is_up(who) => self.cluster.start(who),
-            64..67 => self.toggle(who, &[Hold::Sync]),
-            67..69 => self.toggle(who, &SNAPSHOT_WORK),
-            69..70 if self.is_up(who) => {
-                self.cluster.admin_request(who, |id| Input::SnapshotNow { id });
+            56..58 if self.is_up(target) => self.cluster.crash(target),
+            58..64 if !self.is_up(target) => self.cluster.start(target),
+            64..67 => self.toggle_hold(target, &[Hold::Sync]),
+            67..69 => self.toggle_hold(target, &SNAPSHOT_WORK),
+            69..70 if self.is_up(target) => {
+                self.cluster.admin_request(target, |id| Input::SnapshotNow { id });
             }
-            70..72 if self.is_up(who) => {
-                self.cluster.admin_request(who, |id| Input::Transfer { id, to: Some(other) });
+            70..72 if self.is_up(target) => {
+                self.cluster.admin_request(target, |id| Input::Transfer { id, to: Some(other) });
             }
-            72..74 if self.is_up(who) => self.cluster.step(who, Input::PeerDown(other)),
+            72..74 if self.is_up(target) => self.cluster.step(target, Input::PeerDown(other)),
             74..80 => self.cluster.settle(),
             _ => {
                 let time = Duration::from_millis(10 * (1 + self.random.below(20)));
@@ -110,35 +111,36 @@ impl Run {
         }
     }
 
-    fn toggle(&mut self, who: NodeId, what: &[Hold]) {
-        let node = self.cluster.node(who);
+    /// Postpones these kinds of work on the node, or lets them run again if they were postponed.
+    fn toggle_hold(&mut self, target: NodeId, what: &[Hold]) {
+        let node = self.cluster.node(target);
         let held = node.holds.contains(&what[0]);
         node.set_held(what, !held);
     }
 
-    fn propose(&mut self, who: NodeId) {
+    fn propose(&mut self, target: NodeId) {
         let command = format!("c{}", self.commands.len());
         let deadline = match self.random.below(3) {
             0 | 1 => Time::NEVER,
             _ => self.cluster.now + Duration::from_millis(self.random.below(1000)),
         };
-        let id = self.cluster.propose(who, command.clone(), deadline);
+        let id = self.cluster.propose(target, command.clone(), deadline);
         self.commands.insert(id, command);
     }
 
-    fn read(&mut self, who: NodeId) {
+    fn read(&mut self, target: NodeId) {
         let acknowledged = self.cluster.outcomes.values().filter_map(|outcome| match outcome {
             Outcome::Applied { reply, .. } => Some(*reply),
             _ => None,
         });
         let acknowledged = acknowledged.max().unwrap_or(0);
         let deadline = self.cluster.now + Duration::from_millis(self.random.below(1000));
-        let id = self.cluster.read(who, deadline);
+        let id = self.cluster.read(target, deadline);
         self.reads.insert(id, acknowledged);
     }
 
     /// Heals all faults and waits until the cluster works.
-    fn heal(&mut self) {
+    fn heal_and_wait(&mut self) {
         self.cluster.cut.clear();
         for id in (1..=self.size).map(n) {
             self.cluster.node(id).set_held(&[Hold::Sync], false);
@@ -173,14 +175,14 @@ impl Run {
         for (id, command) in &self.commands {
             let position = positions.get(&command[..]);
             // A proposal without an answer, because its node crashed, counts as unknown.
-            let (kind, holds) = match self.cluster.outcomes.get(id) {
+            let (kind, is_true) = match self.cluster.outcomes.get(id) {
                 Some(Outcome::Applied { reply, .. }) => (0, position == Some(reply)),
                 Some(Outcome::Refused(_)) => (1, position.is_none()),
                 Some(Outcome::NotApplied) => (2, position.is_none()),
                 Some(Outcome::Unknown(_)) | None => (3, true),
             };
             assert!(
-                holds,
+                is_true,
                 "seed {seed}: {command} is at {position:?}, but its outcome is {:?}",
                 self.cluster.outcomes.get(id)
             );

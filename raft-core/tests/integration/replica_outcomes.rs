@@ -1,5 +1,6 @@
 //! The answers that clients of a replica get. Each test provokes one outcome of a proposal or a
-//! read, and checks that the reported outcome matches what happened.
+//! read, and checks that the reported outcome matches what happened. `set_held` postpones a kind of
+//! work on a node, and `settle` runs all other work without letting time pass.
 //!
 //! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
 
@@ -32,7 +33,7 @@ fn an_applied_proposal_gets_the_reply_of_the_state_machine() {
 
 /// pitfall 32: a single node applies a command only after its own sync.
 #[test]
-fn pitfall_32_alone_nothing_is_applied_before_the_sync() {
+fn pitfall_32_a_single_node_applies_nothing_before_its_sync() {
     let mut cluster = new_cluster(1);
     let leader = cluster.wait_for_leader();
     cluster.node(leader).set_held(&[Hold::Sync], true);
@@ -68,12 +69,12 @@ fn a_follower_refuses_and_names_the_leader() {
     let follower = (1..=3).map(n).find(|id| *id != leader).unwrap();
     let id = cluster.propose(follower, "a", Time::NEVER);
     cluster.settle();
-    let hint = ProposalRefusal::NotLeader { leader: Some(leader) };
-    assert_eq!(cluster.outcomes[&id], Outcome::Refused(hint));
+    let refusal = ProposalRefusal::NotLeader { leader: Some(leader) };
+    assert_eq!(cluster.outcomes[&id], Outcome::Refused(refusal));
 }
 
 #[test]
-fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
+fn an_expired_proposal_is_refused_if_not_yet_appended_and_unknown_otherwise() {
     let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let late = cluster.propose(leader, "late", cluster.now);
@@ -92,7 +93,7 @@ fn a_deadline_is_a_refusal_before_the_log_and_unknown_after_it() {
 
 /// When a leader steps down, its proposals stay pending, because the next leader may commit them.
 #[test]
-fn a_proposal_outlives_its_leader_and_is_applied_by_the_next() {
+fn a_proposal_of_a_deposed_leader_is_committed_by_the_next_leader() {
     let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     let others: Vec<_> = (1..=3).map(n).filter(|id| *id != leader).collect();
@@ -103,8 +104,8 @@ fn a_proposal_outlives_its_leader_and_is_applied_by_the_next() {
     let id = cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();
     cluster.isolate(leader);
-    let next = cluster.wait_for_leader();
-    assert_ne!(next, leader);
+    let next_leader = cluster.wait_for_leader();
+    assert_ne!(next_leader, leader);
     cluster.run(SECOND);
     assert_eq!(cluster.outcomes.get(&id), None, "the outcome must still be open");
     cluster.cut.clear();
@@ -122,8 +123,8 @@ fn an_overwritten_proposal_is_reported_as_not_applied() {
     cluster.isolate(leader);
     let lost = cluster.propose(leader, "lost", Time::NEVER);
     cluster.settle();
-    let next = cluster.wait_for_leader();
-    let kept = cluster.propose(next, "kept", Time::NEVER);
+    let next_leader = cluster.wait_for_leader();
+    let kept = cluster.propose(next_leader, "kept", Time::NEVER);
     cluster.run(SECOND);
     assert!(matches!(cluster.outcomes[&kept], Outcome::Applied { .. }));
     assert_eq!(cluster.outcomes.get(&lost), None, "the old leader cannot know this yet");
@@ -143,12 +144,12 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
     cluster.isolate(leader);
     let lost = cluster.propose(leader, "lost", Time::NEVER);
     cluster.settle();
-    let next = cluster.wait_for_leader();
+    let next_leader = cluster.wait_for_leader();
     for command in ["a", "b", "c"] {
-        cluster.propose(next, command, Time::NEVER);
+        cluster.propose(next_leader, command, Time::NEVER);
     }
     cluster.run(SECOND);
-    let request = cluster.admin_request(next, |id| Input::SnapshotNow { id });
+    let request = cluster.admin_request(next_leader, |id| Input::SnapshotNow { id });
     cluster.settle();
     assert!(cluster.snapshots_taken[&request].is_ok());
     assert_eq!(cluster.outcomes.get(&lost), None);
@@ -158,9 +159,9 @@ fn a_proposal_covered_by_a_received_snapshot_is_unknown() {
     assert_eq!(cluster.applied(leader), "a b c");
 }
 
-/// The old leader receives a snapshot that ends with an entry of a later term, so its proposals at
-/// indexes above the snapshot can never be committed. Regression: they used to stay pending until
-/// the next entry arrived, which might never happen.
+/// The old leader receives a snapshot that ends with an entry of a later term, so the old leader's
+/// proposals at indexes above the snapshot can never be committed. Regression: they used to stay
+/// pending until the next entry arrived, which might never happen.
 #[test]
 fn a_proposal_above_a_received_snapshot_was_not_applied() {
     let mut cluster = new_cluster_with(3, |config| config.retained_bytes_min = 0);
@@ -169,10 +170,10 @@ fn a_proposal_above_a_received_snapshot_was_not_applied() {
     cluster.isolate(leader);
     let lost = [(); 9].map(|()| cluster.propose(leader, "lost", Time::NEVER));
     cluster.settle();
-    let next = cluster.wait_for_leader();
-    cluster.propose(next, "a", Time::NEVER);
+    let next_leader = cluster.wait_for_leader();
+    cluster.propose(next_leader, "a", Time::NEVER);
     cluster.run(SECOND);
-    cluster.admin_request(next, |id| Input::SnapshotNow { id });
+    cluster.admin_request(next_leader, |id| Input::SnapshotNow { id });
     cluster.settle();
     cluster.cut.clear();
     cluster.run(SECOND);
@@ -231,7 +232,8 @@ fn with_a_full_disk_proposals_are_refused_and_reads_work() {
     assert!(matches!(cluster.outcomes[&accepted], Outcome::Applied { .. }));
 }
 
-/// pitfall 38: the number of pending proposals is limited, also without a majority.
+/// pitfall 38: the number of pending proposals is limited (here to 1000), so they cannot pile up on
+/// a leader that reaches no majority.
 #[test]
 fn pitfall_38_waiting_proposals_are_bounded() {
     let mut cluster = new_cluster(3);
@@ -241,7 +243,7 @@ fn pitfall_38_waiting_proposals_are_bounded() {
     cluster.settle();
     assert_eq!(cluster.outcomes[&ids[1000]], Outcome::Refused(ProposalRefusal::Busy));
     assert_eq!(cluster.outcomes.len(), 1);
-    assert_eq!(cluster.replica(leader).pending().0, 1000);
+    assert_eq!(cluster.replica(leader).pending_counts().0, 1000);
 }
 
 #[test]
@@ -305,7 +307,7 @@ fn a_read_past_its_deadline_is_refused() {
 
 /// pitfall 57: only one leadership transfer can be in progress, and it ends after a timeout.
 #[test]
-fn pitfall_57_transfers_end_one_by_one() {
+fn pitfall_57_only_one_transfer_runs_and_it_times_out() {
     let mut cluster = new_cluster(3);
     let leader = cluster.wait_for_leader();
     cluster.run(SECOND);

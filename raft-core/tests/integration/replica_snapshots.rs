@@ -1,5 +1,5 @@
-//! Tests of a replica's snapshots. A replica never takes two snapshots at the same time. When it
-//! receives a snapshot, it restores it piece by piece.
+//! Tests of a replica's snapshots. A replica never takes two snapshots at the same time. It
+//! restores a received snapshot in *pieces*, the byte strings that the state machine wrote.
 //!
 //! The "mark" of a snapshot is the record in the log that says that the snapshot file is durable.
 //! "pitfall N" refers to the table of known Raft bugs in `docs/raft.md`.
@@ -91,7 +91,7 @@ fn pitfall_41_a_restoring_follower_answers_reads_only_when_complete() {
     let without_deadline = cluster.read(follower, Time::NEVER);
     cluster.run(SECOND * 2);
     assert_eq!(cluster.reads[&with_deadline], Err(ReadRefusal::Deadline));
-    assert_eq!(cluster.reads.get(&without_deadline), None, "the state is not complete");
+    assert_eq!(cluster.reads.get(&without_deadline), None, "answered from an incomplete state");
     cluster.node(follower).set_held(&SNAPSHOT_WORK, false);
     cluster.settle();
     assert!(cluster.reads[&without_deadline].is_ok());
@@ -127,11 +127,11 @@ fn a_snapshot_that_the_state_machine_refuses_ends_the_replica() {
     cluster.settle();
     cluster.crash(leader);
     cluster.start(leader);
-    let early = cluster.read(leader, Time::NEVER);
+    let read_during_restore = cluster.read(leader, Time::NEVER);
     cluster.settle();
     assert_eq!(cluster.nodes[&leader].restore_error.as_deref(), Some("snapshot 3@2: a bad piece"));
     assert!(cluster.replica(leader).has_ended());
-    assert!(cluster.reads[&early].is_err());
+    assert!(cluster.reads[&read_during_restore].is_err());
     let after = cluster.propose(leader, "a", Time::NEVER);
     cluster.settle();
     assert_eq!(cluster.outcomes[&after], Outcome::Refused(ProposalRefusal::Stopped));
@@ -182,8 +182,8 @@ fn pitfall_45_a_trigger_during_a_snapshot_is_not_lost() {
     assert_eq!(cluster.snapshots_taken[&again], Err(SnapshotFailure::NothingNew));
 }
 
-/// A snapshot waits until its entries are durable. Otherwise there would be a gap in the log after
-/// a crash.
+/// A snapshot is taken only when the entries that it covers are durable. Otherwise there would be a
+/// gap in the log after a crash.
 #[test]
 fn a_snapshot_waits_for_the_disk() {
     let mut cluster = new_cluster(3);
@@ -216,7 +216,7 @@ fn a_snapshot_request_is_answered_when_the_mark_is_durable() {
     cluster.node(leader).set_held(&[Hold::Sync], true);
     cluster.node(leader).set_held(&SNAPSHOT_WORK, false);
     cluster.settle();
-    assert_eq!(cluster.snapshots_taken.get(&request), None, "its mark is not durable");
+    assert_eq!(cluster.snapshots_taken.get(&request), None, "answered before the mark was durable");
     let second = cluster.admin_request(leader, |id| Input::SnapshotNow { id });
     cluster.settle();
     assert_eq!(cluster.snapshots_taken[&second], Err(SnapshotFailure::InProgress));

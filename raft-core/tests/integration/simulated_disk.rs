@@ -59,8 +59,8 @@ fn check_bytes(disk: &dyn Disk) {
     let mut expected = [vec![0; 4090], bytes].concat();
     expected[5000..5700].fill(0);
     assert!(read == expected);
-    let beyond = file.read_at(14_000, &mut [0; 91]).unwrap_err();
-    assert_eq!(beyond.kind(), ErrorKind::UnexpectedEof);
+    let error_past_end = file.read_at(14_000, &mut [0; 91]).unwrap_err();
+    assert_eq!(error_past_end.kind(), ErrorKind::UnexpectedEof);
     file.read_at(14_090, &mut []).unwrap();
 }
 
@@ -80,7 +80,7 @@ fn write_zeroes_is_the_same_as_writing_zero_bytes() {
         assert_eq!(
             (sectors % 2, lengths % 2),
             (0, 0),
-            "both files must have the same unsynced changes"
+            "the counts must be even, because both files must have the same unsynced changes"
         );
         let durable = sim.durable_image();
         assert!(
@@ -135,17 +135,17 @@ fn a_lock_excludes_other_processes_until_its_process_ends() {
 
     sim.crash(Crash::Process);
     let third = sim.handle();
-    let held = third.lock("LOCK", "process 3").unwrap();
+    let new_guard = third.lock("LOCK", "process 3").unwrap();
     // Dropping the guard of the dead process must not release the lock of the new one.
     drop(guard);
     assert_eq!(sim.handle().lock("LOCK", "").err().unwrap().to_string(), "process 3");
-    drop(held);
+    drop(new_guard);
     sim.handle().lock("LOCK", "").unwrap();
 }
 
 #[test]
 fn a_dead_process_can_no_longer_use_the_disk() {
-    for end in [
+    for end_process in [
         |sim: &SimulatedDisk| sim.end_processes(),
         |sim: &SimulatedDisk| {
             sim.crash(Crash::Power);
@@ -156,7 +156,7 @@ fn a_dead_process_can_no_longer_use_the_disk() {
         write_file(&*disk, "a", b"before");
         disk.sync_dir("").unwrap();
         let mut file = disk.open("a").unwrap();
-        end(&sim);
+        end_process(&sim);
 
         let digest = sim.digest();
         assert!(file.write_at(0, b"after").is_err());
@@ -199,9 +199,9 @@ fn synced_changes_survive_a_crash_and_others_may_be_lost() {
         );
         let sector = &bytes[at..2 * at];
         assert!(sector == [7; SECTOR_BYTES] || sector == [8; SECTOR_BYTES], "seed {seed}");
-        let named = sim.contents("name_not_durable");
-        assert!(named.as_ref().is_none_or(|bytes| *bytes == [9; 600]));
-        for was_kept in [sector[0] == 8, named.is_some()] {
+        let unsynced_file = sim.contents("name_not_durable");
+        assert!(unsynced_file.as_ref().is_none_or(|bytes| *bytes == [9; 600]));
+        for was_kept in [sector[0] == 8, unsynced_file.is_some()] {
             *(if was_kept { &mut kept } else { &mut lost }) += 1;
         }
     }
@@ -291,7 +291,7 @@ fn any_part_of_the_unsynced_changes_can_survive() {
     assert_eq!(grown, [&[1; 1024][..], &[0; 512]].concat());
     // Only the sectors survive, so the file still has its old length.
     assert_eq!(contents_if(|item| matches!(item, Unsynced::Sector { .. })), [2; 1024]);
-    assert_eq!(sim.full_image().contents("a"), sim.contents("a"));
+    assert_eq!(sim.image_with_all_changes().contents("a"), sim.contents("a"));
 }
 
 #[test]
@@ -300,21 +300,22 @@ fn with_few_unsynced_changes_there_is_an_image_for_each_subset() {
     sim.put("a", &[0; 5120]);
     let mut file = sim.open("a").unwrap();
     file.write_at(0, &[7; 1536]).unwrap();
-    let sevens =
+    let count_sevens =
         |sim: &SimulatedDisk| sim.contents("a").unwrap().iter().filter(|b| **b == 7).count();
     let mut seen = BTreeSet::new();
     for (survivors, image) in sim.crash_images() {
         let contents = image.contents("a").unwrap();
         seen.insert([0, 512, 1024].map(|at| contents[at]));
-        assert_eq!(sevens(&image), survivors.len() * SECTOR_BYTES);
+        assert_eq!(count_sevens(&image), survivors.len() * SECTOR_BYTES);
     }
     assert_eq!(seen.len(), 8);
 
     file.write_at(0, &[7; 5120]).unwrap();
     let images = sim.crash_images();
-    // Too many subsets: 10 images keep one sector, 10 lose one, and 11 keep a prefix.
+    // Ten sectors have too many subsets, so only some are tried: 10 images keep one sector, 10 lose
+    // one, and 11 keep a prefix.
     assert_eq!(images.len(), 10 + 10 + 11);
-    let counts: BTreeSet<usize> = images.iter().map(|(_, image)| sevens(image)).collect();
+    let counts: BTreeSet<usize> = images.iter().map(|(_, image)| count_sevens(image)).collect();
     assert_eq!(counts, (0..=10).map(|sectors| sectors * 512).collect());
 }
 
@@ -345,7 +346,7 @@ fn renames_are_atomic_and_files_need_a_durable_directory() {
 }
 
 #[test]
-fn without_a_handle_the_disk_is_used_by_the_newest_process() {
+fn calls_without_a_handle_count_as_calls_of_the_newest_process() {
     let sim = SimulatedDisk::default();
     let mut file = sim.create("a").unwrap();
     let _lock = sim.lock("LOCK", "process 1").unwrap();

@@ -48,7 +48,7 @@ fn a_planned_fault_happens_once_at_the_given_operation() {
 }
 
 #[test]
-fn a_failed_write_writes_nothing_and_a_short_one_whole_sectors() {
+fn a_failed_write_writes_nothing_and_a_torn_write_writes_whole_sectors() {
     let mut lengths = [0; 4];
     for seed in 0..100 {
         let sim = SimulatedDisk::new(seed);
@@ -72,7 +72,7 @@ fn a_failed_write_writes_nothing_and_a_short_one_whole_sectors() {
 /// later syncs succeed without making them durable.
 #[test]
 fn pitfall_50_a_sync_after_a_failed_one_does_not_make_its_bytes_durable() {
-    let mut survived = 0;
+    let mut runs_with_bytes_kept = 0;
     for seed in 0..200 {
         let sim = SimulatedDisk::new(seed);
         let mut file = file_of_ones(&sim, 4 * SECTOR);
@@ -92,17 +92,17 @@ fn pitfall_50_a_sync_after_a_failed_one_does_not_make_its_bytes_durable() {
             [3; SECTOR],
             "these bytes were synced successfully"
         );
-        survived += usize::from(bytes[0] == 2);
+        runs_with_bytes_kept += usize::from(bytes[0] == 2);
     }
     assert!(
-        (1..100).contains(&survived),
-        "most must be lost, but not all: {survived} of 200 survived"
+        (1..100).contains(&runs_with_bytes_kept),
+        "most must be lost, but not all: {runs_with_bytes_kept} of 200 survived"
     );
 }
 
 #[test]
 fn after_a_failed_sync_a_new_process_may_or_may_not_see_the_bytes() {
-    let mut seen = 0;
+    let mut runs_with_bytes_visible = 0;
     for seed in 0..100 {
         let sim = SimulatedDisk::new(seed);
         let mut file = file_of_ones(&sim, SECTOR);
@@ -111,10 +111,10 @@ fn after_a_failed_sync_a_new_process_may_or_may_not_see_the_bytes() {
         file.sync().unwrap_err();
         sim.crash(Crash::Process);
         let still_there = sim.contents("a").unwrap() == [2; SECTOR];
-        seen += usize::from(still_there);
+        runs_with_bytes_visible += usize::from(still_there);
         assert_eq!(count_sync_failed(&sim), usize::from(still_there));
     }
-    assert!((30..70).contains(&seen), "{seen}");
+    assert!((30..70).contains(&runs_with_bytes_visible), "{runs_with_bytes_visible}");
 }
 
 #[test]
@@ -135,13 +135,13 @@ fn a_full_disk_refuses_only_operations_that_need_space() {
     let mut file = file_of_ones(&sim, 1000);
     let disk = sim.handle();
     sim.set_free_bytes(Some(0));
-    let refused = |result: std::io::Result<()>| {
+    let assert_disk_full = |result: std::io::Result<()>| {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
     };
-    refused(disk.create("b").map(drop));
-    refused(disk.rename("a", "b"));
-    refused(disk.create_dir("wal"));
-    refused(file.write_at(900, &[2; 200]));
+    assert_disk_full(disk.create("b").map(drop));
+    assert_disk_full(disk.rename("a", "b"));
+    assert_disk_full(disk.create_dir("wal"));
+    assert_disk_full(file.write_at(900, &[2; 200]));
     assert_eq!(file.len().unwrap(), 1000);
     assert_eq!(sim.contents("a").unwrap()[899..1000], [&[1][..], &[2; 100]].concat());
     file.write_at(500, &[3; 500]).unwrap();
@@ -188,7 +188,7 @@ fn any_kind_of_operation_can_fail_without_effect() {
 }
 
 #[test]
-fn the_log_lists_all_operations_that_change_the_disk() {
+fn the_operation_log_lists_all_changes_to_the_disk() {
     let sim = SimulatedDisk::default();
     let mut file = sim.create("a").unwrap();
     file.write_at(3, b"xy").unwrap();
@@ -225,7 +225,7 @@ fn bits_can_be_flipped_and_files_cut_without_a_process() {
     assert_eq!(sim.durable_image().contents("a").unwrap().len(), 514);
 }
 
-/// Reads do not count against the limit.
+/// Only operations that change the disk count against the limit; reads do not.
 #[test]
 fn stop_after_ops_allows_a_number_of_changes_and_then_stops_the_disk() {
     let sim = SimulatedDisk::new(1);
@@ -270,11 +270,14 @@ fn only_a_crash_with_damage_leaves_garbage() {
             let effects = sim.crash(crash);
             let bytes = sim.contents("a").unwrap();
             let sectors: Vec<&[u8]> = bytes.chunks(SECTOR).collect();
-            let whole = |byte| sectors.iter().filter(|it| it.iter().all(|b| *b == byte)).count();
-            assert_eq!(whole(1) as u64, effects.sectors_dropped);
-            assert_eq!(whole(2) as u64, effects.sectors_kept);
-            let mixed = |sector: &&&[u8]| sector.iter().all(|byte| [1, 2].contains(byte));
-            let mixtures = sectors.iter().filter(mixed).count() - whole(1) - whole(2);
+            let count_filled_with =
+                |byte| sectors.iter().filter(|it| it.iter().all(|b| *b == byte)).count();
+            assert_eq!(count_filled_with(1) as u64, effects.sectors_dropped);
+            assert_eq!(count_filled_with(2) as u64, effects.sectors_kept);
+            let has_no_garbage = |sector: &&&[u8]| sector.iter().all(|byte| [1, 2].contains(byte));
+            let mixtures = sectors.iter().filter(has_no_garbage).count()
+                - count_filled_with(1)
+                - count_filled_with(2);
             assert_eq!(mixtures as u64, effects.sectors_torn);
             if effects.sectors_torn + effects.sectors_garbage == 0 {
                 assert!(!effects.damage);
@@ -329,13 +332,13 @@ fn run_random_operations(first_byte: u64, sim: &SimulatedDisk, seed: u64) {
 }
 
 #[test]
-fn the_disk_is_the_same_only_for_the_same_seed() {
+fn the_same_operations_give_the_same_disk_only_with_the_same_seed() {
     let run = |seed: u64| {
         let sim = SimulatedDisk::new(seed);
         run_random_operations(0, &sim, 7);
         sim
     };
-    let mut different = 0;
+    let mut differing_disks = 0;
     for seed in 0..20 {
         let (one, two) = (run(seed), run(seed));
         assert_eq!(one.digest(), two.digest());
@@ -344,9 +347,9 @@ fn the_disk_is_the_same_only_for_the_same_seed() {
         for path in one.paths() {
             assert_eq!(one.contents(&path), two.contents(&path));
         }
-        different += usize::from(one.digest() != run(seed + 100).digest());
+        differing_disks += usize::from(one.digest() != run(seed + 100).digest());
     }
-    assert_eq!(different, 20);
+    assert_eq!(differing_disks, 20);
 }
 
 #[test]
@@ -380,7 +383,7 @@ fn a_durable_image_survives_any_crash_unchanged() {
 }
 
 #[test]
-fn a_stale_sector_has_its_previous_bytes_and_a_file_is_damaged_once() {
+fn a_stale_sector_has_its_previous_bytes_and_no_file_is_damaged_twice() {
     for seed in 0..20 {
         let sim = SimulatedDisk::new(seed);
         let disk = sim.handle();

@@ -2,8 +2,8 @@
 //! chunks.
 //!
 //! A snapshot is stored as a sequence of *pieces* from the state machine, and sent to followers in
-//! *chunks* of bytes. It is *marked* once a record in the log names it. "pitfall N" refers to the
-//! table of known Raft bugs in `docs/raft.md`.
+//! *chunks* of bytes. A snapshot is *marked* once a log record (its *mark*) names it. "pitfall N"
+//! refers to the table of known Raft bugs in `docs/raft.md`.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use raft_core::write::SnapshotMeta;
 
 const OWNER: FileOwner = FileOwner { cluster: ClusterId(0xc1), node: NodeId(0x11) };
-const OTHER: FileOwner = FileOwner { cluster: ClusterId(0xc1), node: NodeId(0x22) };
+const OTHER_OWNER: FileOwner = FileOwner { cluster: ClusterId(0xc1), node: NodeId(0x22) };
 
 fn at(index: u64, term: u64) -> LogPosition {
     LogPosition::new(Index(index), Term(term))
@@ -118,8 +118,8 @@ fn the_bytes_of_a_snapshot_never_change() {
 
 #[test]
 fn pieces_are_read_as_they_were_written() {
-    let (here, there) = (SimulatedDisk::default(), SimulatedDisk::default());
-    let (from, to) = (snapshots(&here, OWNER), snapshots(&there, OTHER));
+    let (sender_disk, receiver_disk) = (SimulatedDisk::default(), SimulatedDisk::default());
+    let (from, to) = (snapshots(&sender_disk, OWNER), snapshots(&receiver_disk, OTHER_OWNER));
     let big = vec![7; PIECE_BYTES_MAX];
     let many: Vec<Vec<u8>> = (1..=300_u32).map(|n| n.to_le_bytes().repeat(n as usize)).collect();
     let mut written: Vec<&[u8]> = many.iter().map(Vec::as_slice).collect();
@@ -133,7 +133,8 @@ fn pieces_are_read_as_they_were_written() {
     send(&from, &to, &meta, 100_000, |_, chunk| chunk).unwrap();
     assert_eq!(pieces(&to, at(5, 2)), written);
     assert_eq!(to.verify(at(5, 2)).unwrap(), meta);
-    let (ours, theirs) = (here.contents("snap/5-2.snap"), there.contents("snap/5-2.snap"));
+    let (ours, theirs) =
+        (sender_disk.contents("snap/5-2.snap"), receiver_disk.contents("snap/5-2.snap"));
     assert_eq!(ours.unwrap()[PAGE_BYTES..], theirs.unwrap()[PAGE_BYTES..]);
 
     let empty = write(&from, at(6, 2), &[]);
@@ -180,7 +181,7 @@ fn pitfall_44_a_crash_while_writing_leaves_all_or_nothing() {
 /// pitfall 44, for a snapshot that is received from the leader.
 #[test]
 fn pitfall_44_a_crash_while_receiving_leaves_all_or_nothing() {
-    let leader = snapshots(&SimulatedDisk::default(), OTHER);
+    let leader = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     let sent = write(&leader, at(5, 2), &[&[1; 700], &[2; 900]]);
     let old = SimulatedDisk::default();
     let before = write(&snapshots(&old, OWNER), at(3, 1), &[b"old"]);
@@ -200,12 +201,12 @@ fn check_every_crash_point<E>(
     attempt: impl Fn(&SimulatedDisk) -> Result<SnapshotMeta, E>,
     before: &SnapshotMeta,
 ) {
-    let whole = old.durable_image();
-    let expected = attempt(&whole).ok().expect("the attempt succeeds without a crash");
+    let without_crash = old.durable_image();
+    let expected = attempt(&without_crash).ok().expect("the attempt succeeds without a crash");
     let mut images = 0;
-    for last in 0..=whole.ops() {
+    for ops_before_stop in 0..=without_crash.ops() {
         let disk = old.durable_image();
-        disk.stop_after_ops(Some(last));
+        disk.stop_after_ops(Some(ops_before_stop));
         let finished = attempt(&disk).is_ok();
         for (_, image) in disk.crash_images() {
             images += 1;
@@ -223,7 +224,11 @@ fn check_every_crash_point<E>(
             assert_eq!(attempt(&image).ok(), Some(expected.clone()));
         }
     }
-    assert!(whole.ops() > 6 && images > 100, "{} operations, {images} images", whole.ops());
+    assert!(
+        without_crash.ops() > 6 && images > 100,
+        "{} operations, {images} images",
+        without_crash.ops()
+    );
 }
 
 /// pitfall 47: each flipped bit is detected when the file is verified, and before any part of the
@@ -249,7 +254,7 @@ fn pitfall_47_every_flipped_bit_is_found() {
     assert_eq!(snapshots.verify(at(5, 2)).unwrap(), meta);
     let len = bits / 8;
     for cut in (0..len).step_by(7) {
-        let image = disk.full_image();
+        let image = disk.image_with_all_changes();
         image.cut("snap/5-2.snap", cut);
         assert!(self::snapshots(&image, OWNER).verify(at(5, 2)).unwrap_err().is_damage());
     }
@@ -259,7 +264,7 @@ fn pitfall_47_every_flipped_bit_is_found() {
 /// again.
 #[test]
 fn pitfall_47_a_received_snapshot_with_a_flipped_bit_is_refused_and_fetched_again() {
-    let from = snapshots(&SimulatedDisk::default(), OTHER);
+    let from = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     let meta = write(&from, at(5, 2), &[&[1; 60], b"x"]);
     for bit in 0..meta.body_bytes * 8 {
         let disk = SimulatedDisk::default();
@@ -285,8 +290,8 @@ fn pitfall_47_a_received_snapshot_with_a_flipped_bit_is_refused_and_fetched_agai
 
 /// A valid body with the metadata of another snapshot is refused.
 #[test]
-fn a_body_that_belongs_to_another_meta_is_refused() {
-    let from = snapshots(&SimulatedDisk::default(), OTHER);
+fn a_body_with_the_metadata_of_another_snapshot_is_refused() {
+    let from = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     let first = write(&from, at(5, 2), &[b"abc"]);
     let second = write(&from, at(6, 2), &[b"xyz"]);
     let to = snapshots(&SimulatedDisk::default(), OWNER);
@@ -296,7 +301,7 @@ fn a_body_that_belongs_to_another_meta_is_refused() {
     assert!(positions(&to).is_empty());
 }
 
-/// The length of a piece is checked before the piece is read.
+/// The length of a piece is checked before the piece is read, because the length may be damaged.
 #[test]
 fn a_piece_that_is_too_large_is_refused_from_a_file() {
     let disk = SimulatedDisk::default();
@@ -311,7 +316,7 @@ fn a_piece_that_is_too_large_is_refused_from_a_file() {
 
 #[test]
 fn chunks_may_be_repeated_but_not_skipped() {
-    let from = snapshots(&SimulatedDisk::default(), OTHER);
+    let from = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     let first = write(&from, at(5, 2), &[&[1; 100]]);
     let second = write(&from, at(9, 3), &[&[2; 200]]);
     let to = snapshots(&SimulatedDisk::default(), OWNER);
@@ -328,7 +333,8 @@ fn chunks_may_be_repeated_but_not_skipped() {
     let early = to.finish_receive(&second);
     assert!(matches!(early, Err(ReceiveError::Refused(_))), "{early:?}");
 
-    // The transfer of another snapshot must start at offset 0. It discards the incomplete one.
+    // The transfer of another snapshot must start at offset 0. Starting it discards the incomplete
+    // first snapshot.
     let gap = to.receive_chunk(&second, 60, b"x").unwrap_err();
     assert!(matches!(gap, ReceiveError::Gap { expected: 0, found: 60 }));
     to.receive_chunk(&second, 0, &chunk(&second, 0, second.body_bytes)).unwrap();
@@ -345,20 +351,22 @@ fn chunks_may_be_repeated_but_not_skipped() {
     assert_eq!(positions(&to), [at(9, 3)]);
 }
 
-/// If the disk is full, the incomplete file is deleted. The error may appear only at the sync, and
-/// then the operating system may have dropped some of the file's bytes.
+/// If the disk is full, the incomplete file is deleted instead of being continued. The reason: the
+/// error might not appear until the sync, and by then the operating system might have dropped some
+/// of the file's bytes.
 #[test]
 fn after_a_full_disk_a_snapshot_is_received_from_the_start() {
-    let from = snapshots(&SimulatedDisk::default(), OTHER);
+    let from = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     let meta = write(&from, at(5, 2), &[&[7; 100]]);
     let body = from.read_chunk(&meta, 0, meta.body_bytes).unwrap();
     for operation in [OpKind::Write, OpKind::Sync, OpKind::Rename, OpKind::SyncDir] {
         let disk = SimulatedDisk::default();
         let to = snapshots(&disk, OWNER);
-        disk.fail_nth_for_space(operation, 1);
+        disk.fail_nth_as_disk_full(operation, 1);
         let received = to.receive_chunk(&meta, 0, &body).and_then(|()| to.finish_receive(&meta));
-        let full = matches!(received, Err(ReceiveError::Storage(StorageError::NoSpace { .. })));
-        assert!(full, "{operation:?}: {received:?}");
+        let is_disk_full =
+            matches!(received, Err(ReceiveError::Storage(StorageError::NoSpace { .. })));
+        assert!(is_disk_full, "{operation:?}: {received:?}");
         assert!(to.finish_receive(&meta).is_err(), "{operation:?}: nothing is left to finish");
         to.receive_chunk(&meta, 0, &body).unwrap();
         to.finish_receive(&meta).unwrap();
@@ -394,7 +402,7 @@ fn chunks_are_read_only_from_the_requested_snapshot() {
 fn files_of_another_node_or_cluster_are_refused() {
     let disk = SimulatedDisk::default();
     write(&snapshots(&disk, OWNER), at(5, 2), &[b"abc"]);
-    let error = snapshots(&disk, OTHER).verify(at(5, 2)).unwrap_err();
+    let error = snapshots(&disk, OTHER_OWNER).verify(at(5, 2)).unwrap_err();
     assert!(matches!(error, StorageError::ForeignNode { expected: NodeId(0x22), found, .. }
         if found == OWNER.node));
     let other = FileOwner { cluster: ClusterId(0xc2), ..OWNER };
@@ -412,6 +420,7 @@ fn a_newer_format_is_refused_and_both_versions_are_named() {
     let disk = SimulatedDisk::default();
     write(&snapshots(&disk, OWNER), at(5, 2), &[b"abc"]);
     let mut bytes = disk.contents("snap/5-2.snap").unwrap();
+    // Set the format number to 2, and correct the checksum of the header.
     bytes[8] = 2;
     let mut crc = crc32fast::Hasher::new();
     crc.update(&bytes[..36]);
@@ -430,8 +439,8 @@ fn a_header_that_the_disk_cannot_read_is_not_ignored() {
     let snapshots = snapshots(&disk, OWNER);
     write(&snapshots, at(5, 2), &[b"abc"]);
     disk.fail_nth(OpKind::Read, 1);
-    assert!(matches!(snapshots.refuse_foreign(), Err(StorageError::Io { .. })));
-    snapshots.refuse_foreign().unwrap();
+    assert!(matches!(snapshots.refuse_foreign_files(), Err(StorageError::Io { .. })));
+    snapshots.refuse_foreign_files().unwrap();
 }
 
 #[test]
@@ -481,7 +490,7 @@ fn snapshots_work_on_a_real_file_system() {
     let piece: Vec<u8> = (0..PIECE_BYTES_MAX).map(|n| n as u8).collect();
     let meta = write(&from, at(5, 2), &[&piece, b"x", &piece]);
     assert_eq!(pieces(&from, at(5, 2)), [&piece[..], b"x", &piece]);
-    let to = snapshots(&SimulatedDisk::default(), OTHER);
+    let to = snapshots(&SimulatedDisk::default(), OTHER_OWNER);
     send(&from, &to, &meta, 1 << 20, |_, chunk| chunk).unwrap();
     assert_eq!(to.verify(at(5, 2)).unwrap(), meta);
     from.remove_unmarked(&[]).unwrap();

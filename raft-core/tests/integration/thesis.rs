@@ -70,18 +70,18 @@ fn heartbeats_prevent_elections() {
 /// election timeout and twice that.
 #[test]
 fn the_election_timeout_is_random_between_the_minimum_and_twice_that() {
-    let mut waits = Vec::new();
+    let mut timeouts_ms = Vec::new();
     // given seven nodes without a leader
     let story = Story::of("cluster 7");
     for node in story.cluster.nodes.values() {
         // when each has set its deadline
-        waits.push(node.replica.as_ref().expect("the node is up").deadline().0 / 1_000_000);
+        timeouts_ms.push(node.replica.as_ref().expect("the node is up").deadline().0 / 1_000_000);
     }
     // then all deadlines are between 400 and 800 ms, and most of them differ
-    assert!(waits.iter().all(|wait| (400..=800).contains(wait)), "{waits:?}");
-    waits.sort_unstable();
-    waits.dedup();
-    assert!(4 <= waits.len(), "{waits:?}");
+    assert!(timeouts_ms.iter().all(|wait| (400..=800).contains(wait)), "{timeouts_ms:?}");
+    timeouts_ms.sort_unstable();
+    timeouts_ms.dedup();
+    assert!(4 <= timeouts_ms.len(), "{timeouts_ms:?}");
 }
 
 /// 3.4: a candidate follows the leader of its own term.
@@ -98,7 +98,7 @@ fn a_candidate_yields_to_the_leader_of_its_term() {
 
 /// 3.4: a candidate needs the votes of a majority, including its own.
 #[test]
-fn a_majority_elects() {
+fn a_candidate_needs_the_votes_of_a_majority() {
     // given a node that campaigns, but reaches only one of its four peers
     let mut story = Story::of("cluster 5\ncut 4\ncut 5\ncut 1 3\ncampaign 1\nsettle");
     // then two votes are not enough, but three are
@@ -114,11 +114,11 @@ fn a_node_has_one_vote_in_a_term() {
     let mut story = Story::of("node 1 term=1");
     assert!(story.forge(2, 1, 3, vote(1, 1)).contains("n1@3 -> n2 vote granted"));
     // when n3 and n2 ask for its vote in that term
-    let third = story.forge(3, 1, 3, vote(9, 2));
-    let second = story.forge(2, 1, 3, vote(1, 1));
+    let reply_to_n3 = story.forge(3, 1, 3, vote(9, 2));
+    let reply_to_n2 = story.forge(2, 1, 3, vote(1, 1));
     // then n3 is refused, and n2 gets the vote again
-    assert!(third.contains("n1@3 -> n3 vote refused"), "{third}");
-    assert!(second.contains("n1@3 -> n2 vote granted"), "{second}");
+    assert!(reply_to_n3.contains("n1@3 -> n3 vote refused"), "{reply_to_n3}");
+    assert!(reply_to_n2.contains("n1@3 -> n2 vote granted"), "{reply_to_n2}");
 }
 
 /// 3.5: a leader only appends to its log, and never changes or removes entries.
@@ -205,8 +205,8 @@ fn figure_3_6_every_follower_is_repaired() {
     }
 }
 
-/// 3.5: an entry is committed when a majority has it and all entries before it. All nodes apply
-/// entries in log order.
+/// 3.5: an entry, and with it all earlier entries, is committed when a majority has stored it. All
+/// nodes apply entries in log order.
 #[test]
 fn a_majority_commits_and_all_apply_in_order() {
     // given a leader of five nodes, two of which are disconnected
@@ -291,10 +291,10 @@ fn leadership_is_transferred() {
     let mut story = Story::of("cluster 3\nlead 1\nhold-sync 3\nput 1 a\nsettle");
     // when the leadership is to be transferred to it
     story.run("transfer 1 3");
-    let meanwhile = story.propose(1, "b");
+    let during_transfer = story.propose(1, "b");
     // then proposals are refused, and it becomes the leader when it has synced the entry
     let refusal = ProposalRefusal::Transferring { to: NodeId(3) };
-    assert_eq!(story.cluster.outcomes[&meanwhile], Outcome::Refused(refusal));
+    assert_eq!(story.cluster.outcomes[&during_transfer], Outcome::Refused(refusal));
     assert!(story.leads(1));
     story.run("free-sync 3\nsettle");
     assert!(story.leads(3) && !story.leads(1));
@@ -316,7 +316,7 @@ fn a_membership_is_in_force_when_appended() {
 
 /// 4.2.1: learners do not count for elections and commits.
 #[test]
-fn learners_decide_nothing() {
+fn learners_do_not_count_for_elections_or_commits() {
     // given two voters and two learners, with one voter disconnected
     let mut story = Story::of(
         "voters 1 2 learners 3 4\nnode 1\nnode 2\nnode 3\nnode 4\nlead 1\ncut 2\nput 1 a\nsettle",
@@ -335,7 +335,7 @@ fn vote_requests_of_disruptive_servers_are_ignored() {
     let mut story = Story::of("cluster 3\nlead 1\nrun 75ms");
     // when a node asks for its vote in a much higher term
     story.forge(3, 2, 50, vote(9, 9));
-    // then its term does not change, unless the request belongs to a transfer (3.10)
+    // then its term does not change, unless the request belongs to a leadership transfer (3.10)
     assert_eq!(story.status(2).term, Term(2));
     story.forge(3, 2, 50, Body::RequestVote { last: at(9, 9), transfer: true });
     assert_eq!(story.status(2).term, Term(50));
@@ -345,27 +345,27 @@ fn vote_requests_of_disruptive_servers_are_ignored() {
 /// new voters.
 #[test]
 fn joint_consensus_needs_both_majorities() {
-    for away in [[2, 3], [4, 5]] {
+    for disconnected in [[2, 3], [4, 5]] {
         // given a joint membership in entry 2, with the old voters 1 2 3 and the new voters 1 4 5
         let mut story = Story::new();
         for node in 1..=5 {
             story.run(&format!("node {node} log=1,1 at 2 voters 1 4 5 outgoing 1 2 3"));
         }
         // when two of the old voters, or two of the new ones, are disconnected
-        let cut = away.map(|node| format!("cut {node}")).join("\n");
+        let cut = disconnected.map(|node| format!("cut {node}")).join("\n");
         story.run(&format!("{cut}\ncampaign 1\nsettle"));
         // then no leader is elected,
-        assert!(!story.leads(1), "without {away:?}");
+        assert!(!story.leads(1), "without {disconnected:?}");
         // and a leader that was elected before commits nothing
         story.run(&format!("heal\nhold append\nlead 1\n{cut}\nfree\nput 1 a\nrun 100ms"));
-        assert_eq!(story.status(1).committed, Index(0), "without {away:?}");
+        assert_eq!(story.status(1).committed, Index(0), "without {disconnected:?}");
     }
 }
 
 /// 5.3: if the leader has compacted the next entry that a follower needs, it sends a snapshot, and
 /// then the entries after the snapshot.
 #[test]
-fn a_snapshot_replaces_what_is_compacted() {
+fn a_follower_gets_a_snapshot_instead_of_compacted_entries() {
     // given a leader that has compacted entries that a follower lacks
     let mut story =
         Story::of("cluster 3\nlead 1\ncut 3\nput 1 a b\nsettle\nsnapshot 1\nput 1 c\nsettle");
@@ -385,10 +385,10 @@ fn clients_find_the_leader() {
     // given a follower that knows its leader
     let mut story = Story::of("cluster 3\nlead 1");
     // when it gets a proposal
-    let asked = story.propose(2, "a");
+    let proposal = story.propose(2, "a");
     // then it names the leader
     let refusal = ProposalRefusal::NotLeader { leader: Some(NodeId(1)) };
-    assert_eq!(story.cluster.outcomes[&asked], Outcome::Refused(refusal));
+    assert_eq!(story.cluster.outcomes[&proposal], Outcome::Refused(refusal));
     // and a disconnected leader steps down, so that its clients look for another leader
     story.run("cut 1\nrun 500ms");
     assert!(!story.leads(1));

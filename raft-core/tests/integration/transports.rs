@@ -1,5 +1,6 @@
-//! Runs the conformance test on this crate's transports, and on deliberately faulty transports.
-//! Also tests how `TcpTransport` handles access control, corrupt bytes and silent peers.
+//! Runs the conformance test (a check of the rules that every transport must follow) on this
+//! crate's transports, and on deliberately faulty transports. Also tests how `TcpTransport` handles
+//! access control, corrupt bytes and silent peers.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -44,16 +45,16 @@ fn tcp_passes_the_conformance_test() {
 
 /// An in-memory transport whose requests go through a function that injects a bug.
 #[derive(Clone)]
-struct Faulty(InMemoryTransport, fn(&dyn Fn() -> Answer) -> Answer);
+struct FaultyTransport(InMemoryTransport, fn(&dyn Fn() -> Answer) -> Answer);
 type Answer = Result<Bytes, RequestError>;
 
-impl Transport for Faulty {
+impl Transport for FaultyTransport {
     fn send(&mut self, messages: Vec<Message>) {
         self.0.send(messages);
     }
 }
 
-impl MemberTransport for Faulty {
+impl MemberTransport for FaultyTransport {
     fn address(&self) -> String {
         self.0.address()
     }
@@ -73,9 +74,9 @@ impl MemberTransport for Faulty {
 
 #[test]
 fn the_conformance_test_finds_transports_that_would_apply_a_command_twice() {
-    let broken_rule = |mistake| {
+    let broken_rule = |bug| {
         let mut bind = in_memory();
-        conformance::check_member_transport(|| Faulty(bind(), mistake)).unwrap_err().0
+        conformance::check_member_transport(|| FaultyTransport(bind(), bug)).unwrap_err().0
     };
     assert!(broken_rule(|ask| ask().or_else(|_| ask())).contains("at most once"));
     assert!(
@@ -133,6 +134,7 @@ fn greeting() -> Vec<u8> {
     [&b"RAFTTCP1"[..], &[0; 34]].concat()
 }
 
+/// Whether the peer closes the connection within `TIMEOUT`.
 fn is_closed(mut stream: TcpStream) -> bool {
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let read = stream.read_to_end(&mut Vec::new());
@@ -172,8 +174,8 @@ fn tcp_replaces_a_silent_connection() {
     let (mut silent, _) = peer.accept().unwrap();
     silent.write_all(&greeting()).unwrap();
     silent.set_read_timeout(Some(TIMEOUT)).unwrap();
-    // Pings arrive until the sender closes the connection. If it did not, this read would end only
-    // after 4 KiB of pings, which take well over a minute.
+    // Pings arrive until the sender closes the connection. If the sender never closed it, this read
+    // would end only after 4 KiB of pings, which take well over a minute.
     assert!(silent.take(4096).read_to_end(&mut Vec::new()).unwrap() < 4096);
     sender.send(vec![message(2)]);
     peer.accept().unwrap();
@@ -212,5 +214,6 @@ fn tcp_connects_only_nodes_with_the_same_secret() {
     let address = mirror.local_addr().unwrap().to_string();
     std::thread::spawn(move || mirror.accept().and_then(|(it, _)| io::copy(&mut &it, &mut &it)));
     assert!(is_refused(ask(secret(1), &address), "another secret"));
+    // The debug output must not reveal the secret.
     assert!(!format!("{:?}", secret(1)).contains('1'));
 }

@@ -1,5 +1,5 @@
-//! Typed states on a node: their snapshots, and what happens to commands and states that cannot be
-//! decoded.
+//! Tests of `TypedState`, a state machine whose state and commands are serde types: its snapshots,
+//! and what happens to commands and states that cannot be decoded.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl<C: Serialize + DeserializeOwned + Send + 'static> TypedState for List<C> {
 enum Command {
     Text(String),
     /// This variant always encodes, but decodes only if `number` is `Some`.
-    Sparse {
+    WithSkippedField {
         #[serde(skip_serializing_if = "Option::is_none")]
         number: Option<u8>,
     },
@@ -61,7 +61,7 @@ fn a_state_of_several_pieces_is_restored_from_its_snapshot_and_the_log() {
 fn commands_that_no_member_could_decode_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path(), empty()).unwrap();
-    let refused = node.submit(Command::Sparse { number: None }).wait();
+    let refused = node.submit(Command::WithSkippedField { number: None }).wait();
     assert!(matches!(refused, Err(SubmitError::Invalid(_))), "{refused:?}");
     assert!(matches!(node.submit_bytes("not typed").wait(), Ok(Err(_))));
     assert_eq!(node.submit(Command::Text("typed".into())).wait(), Ok(1));
@@ -71,7 +71,8 @@ fn commands_that_no_member_could_decode_change_nothing() {
 fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path(), empty::<OldCommand>()).unwrap();
-    let newer = Typed::<List<Command>>::encode(&Command::Sparse { number: Some(1) }).unwrap();
+    let newer =
+        Typed::<List<Command>>::encode(&Command::WithSkippedField { number: Some(1) }).unwrap();
     assert!(matches!(node.submit_bytes(newer).wait(), Err(SubmitError::Unknown(_))));
     assert_eq!(node.read(|list| list.0.len()).wait(), Err(ReadRefusal::Stopped));
     assert!(matches!(node.stop(), Err(NodeFailure::State(_))));
@@ -84,7 +85,7 @@ fn an_older_program_fails_at_a_newer_command_instead_of_skipping_it() {
 fn an_older_program_does_not_recover_a_directory_with_a_newer_command() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path(), empty()).unwrap();
-    node.submit(Command::Sparse { number: Some(1) }).wait().unwrap();
+    node.submit(Command::WithSkippedField { number: Some(1) }).wait().unwrap();
     node.stop().unwrap();
     let stopped = StoppedNode::open(Arc::new(FileDisk::open(dir.path()).unwrap())).unwrap();
     assert!(stopped.restore(&mut empty::<Command>()).is_ok());
@@ -92,14 +93,15 @@ fn an_older_program_does_not_recover_a_directory_with_a_newer_command() {
 }
 
 #[test]
-fn a_state_that_could_not_be_loaded_does_not_start() {
+fn a_node_does_not_start_with_a_state_that_cannot_be_decoded() {
     let dir = tempfile::tempdir().unwrap();
-    let opened = Node::open(dir.path(), Typed::new(List(vec![Command::Sparse { number: None }])));
+    let opened =
+        Node::open(dir.path(), Typed::new(List(vec![Command::WithSkippedField { number: None }])));
     assert!(matches!(opened, Err(OpenError::Failed(NodeFailure::State(_)))));
 }
 
 /// A state whose snapshot cannot be decoded once a command has been applied, because serde then
-/// skips the first field.
+/// skips the first field. That field says whether a command has been applied.
 #[derive(Default, Serialize, Deserialize)]
 struct Unloadable(#[serde(skip_serializing_if = "Clone::clone")] bool, u8);
 

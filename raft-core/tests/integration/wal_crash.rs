@@ -22,33 +22,40 @@ use raft_core::write::{SnapshotWrite, Write};
 /// crash images (the states that a power loss could leave). Returns the names of the segments after
 /// a run without a crash, and the number of images.
 fn check_every_crash_point(steps: &[Step]) -> (Vec<String>, usize) {
-    let whole = Run::execute(&formed_disk(), steps);
-    assert!(whole.error.is_none(), "the steps fail without a crash: {:?}", whole.error);
+    let without_crash = Run::execute(&formed_disk(), steps);
+    assert!(
+        without_crash.error.is_none(),
+        "the steps fail without a crash: {:?}",
+        without_crash.error
+    );
     let mut images = 0;
-    for last in 0..=whole.disk.ops() - formed_disk().ops() {
+    for ops_before_stop in 0..=without_crash.disk.ops() - formed_disk().ops() {
         let disk = formed_disk();
-        disk.stop_after_ops(Some(last));
+        disk.stop_after_ops(Some(ops_before_stop));
         let run = Run::execute(&disk, steps);
         for (survivors, image) in disk.crash_images() {
-            run.check(&image, &format!("stopped after operation {last}, {survivors:?} survive"));
+            run.check(
+                &image,
+                &format!("after {ops_before_stop} operations, {survivors:?} survive"),
+            );
             images += 1;
         }
     }
-    (whole.disk.list(WAL_DIR).expect("the directory exists"), images)
+    (without_crash.disk.list(WAL_DIR).expect("the directory exists"), images)
 }
 
 /// Appends, votes, truncations, empty batches and restarts. Each batch has 1 to 4 sectors.
 #[test]
 pub fn every_crash_point_of_plain_writes() {
-    let cut = Write { truncate_from: Some(Index(3)), ..entries(4, 3, 3, 4, 100) };
+    let truncation = Write { truncate_from: Some(Index(3)), ..entries(4, 3, 3, 4, 100) };
     let (_, images) = check_every_crash_point(&[
         Step::Write(vec![entries(1, 1, 2, 4, 300)]),
         Step::Write(vec![
             Write { hard_state: Some(term(2)), ..write(2) },
             entries(3, 2, 5, 5, 1500),
         ]),
-        Step::Write(vec![cut]),
-        Step::Idle,
+        Step::Write(vec![truncation]),
+        Step::EmptyBatch,
         Step::Restart,
         Step::Write(vec![entries(5, 3, 5, 5, 40)]),
     ]);
@@ -75,7 +82,7 @@ pub fn every_crash_point_of_a_segment_roll() {
         Step::NextSegment,
         Step::Write(vec![entries(2, 1, 3, 3, 1200)]),
         Step::Write(vec![entries(3, 1, 4, 4, 1200)]),
-        Step::Idle,
+        Step::EmptyBatch,
         Step::Write(vec![entries(4, 1, 5, 5, 1200)]),
         Step::Write(vec![entries(5, 1, 6, 6, 40_000)]),
         Step::Write(vec![entries(6, 1, 7, 7, 30)]),
@@ -83,7 +90,7 @@ pub fn every_crash_point_of_a_segment_roll() {
     assert_eq!(segments.len(), 4, "{segments:?}");
 }
 
-/// pitfall 44: a mark (the log record that names a snapshot) never names one that a crash can lose.
+/// pitfall 44: the log never names a snapshot (in a "mark" record) that a crash can lose.
 /// pitfall 46: removed segments are never needed by a later start.
 #[test]
 pub fn pitfall_44_pitfall_46_every_crash_point_of_snapshots_and_log_removal() {
@@ -134,30 +141,31 @@ fn every_crash_point_of_forming() {
         create(disk)?;
         meta().store(disk)
     };
-    let fresh = || {
+    let unformed_disk = || {
         let disk = SimulatedDisk::default();
         Meta { cluster: None, ..meta() }.store(&disk).expect("a new disk");
         disk.durable_image()
     };
-    let whole = fresh();
-    form(&whole).expect("a new disk");
-    let mut ends = [0, 0];
-    for last in 0..=whole.ops() {
-        let disk = fresh();
-        disk.stop_after_ops(Some(last));
+    let without_crash = unformed_disk();
+    form(&without_crash).expect("a new disk");
+    // The numbers of crash images in which the node is not formed, and formed.
+    let mut image_counts = [0, 0];
+    for ops_before_stop in 0..=without_crash.ops() {
+        let disk = unformed_disk();
+        disk.stop_after_ops(Some(ops_before_stop));
         let _ = form(&disk);
         for (survivors, image) in disk.crash_images() {
             let found = Meta::load(&image).expect("META is valid").expect("META exists");
-            ends[usize::from(found.cluster.is_some())] += 1;
+            image_counts[usize::from(found.cluster.is_some())] += 1;
             if found.cluster.is_none() {
                 form(&image).expect("the node can be formed again");
             }
             let (_, recovered) = open(&image)
-                .unwrap_or_else(|error| panic!("stopped after {last}, {survivors:?}: {error}"));
+                .unwrap_or_else(|error| panic!("{ops_before_stop} ops, {survivors:?}: {error}"));
             assert_eq!(formed_model().compare(&recovered), Ok(()));
         }
     }
-    assert!(ends.iter().all(|count| 0 < *count), "both cases must occur: {ends:?}");
+    assert!(image_counts.iter().all(|count| 0 < *count), "both cases must occur: {image_counts:?}");
 }
 
 /// A node that joins an existing cluster starts with an empty log.
@@ -171,9 +179,9 @@ fn a_joining_node_begins_with_an_empty_log() {
     storage.write(&[Write { entries: vec![first_entry()], ..write(1) }]).expect("a working log");
 }
 
-/// pitfall 50: after a failed sync, the storage accepts no more writes.
+/// pitfall 50: after a failed sync or write, the storage is *poisoned*: it accepts no more writes.
 #[test]
-pub fn pitfall_50_a_failed_sync_poisons() {
+pub fn pitfall_50_no_write_is_accepted_after_a_failed_sync() {
     for kind in [OpKind::Sync, OpKind::Write] {
         let disk = formed_disk();
         let (mut storage, _) = open(&disk).expect("the log is valid");
@@ -182,7 +190,9 @@ pub fn pitfall_50_a_failed_sync_poisons() {
         assert!(error.to_string().contains("input/output error"), "{error}");
         let ops = disk.ops();
         for _ in 0..2 {
-            let error = storage.write(&[entries(2, 1, 3, 3, 10)]).expect_err("poisoned");
+            let error = storage
+                .write(&[entries(2, 1, 3, 3, 10)])
+                .expect_err("the storage must be poisoned");
             assert_eq!(error.to_string(), StorageError::Poisoned.to_string());
         }
         assert!(storage.seal_last_batch().is_err());
@@ -208,8 +218,8 @@ pub fn pitfall_51_what_recovery_has_seen_survives_a_power_loss() {
     assert_eq!(after, seen);
 }
 
-/// pitfall 51: the sync of an empty batch fails, and the process restarts. The entries that it then
-/// writes after that batch must survive a power loss.
+/// pitfall 51: the sync of an empty batch fails, and the process restarts. The entries that the new
+/// process writes after that batch must survive a power loss.
 #[test]
 pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
     let disk = formed_disk();
@@ -229,7 +239,7 @@ pub fn pitfall_51_an_unsynced_empty_batch_leaves_no_gap() {
 /// pitfall 51: if the directory sync for a new segment failed, the next start syncs the directory
 /// before using the segment.
 #[test]
-pub fn pitfall_51_a_name_that_was_seen_survives_a_power_loss() {
+pub fn pitfall_51_a_restart_makes_the_name_of_a_new_segment_durable() {
     let disk = formed_disk();
     let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 2, 10_000)]).expect("the disk has space");
@@ -254,14 +264,14 @@ pub fn pitfall_52_a_failed_truncation_stops_the_log() {
     let (mut storage, _) = open(&disk).expect("the log is valid");
     storage.write(&[entries(1, 1, 2, 9, 10)]).expect("a healthy disk");
     disk.tear_nth_write(1);
-    let cut = Write {
+    let truncation = Write {
         truncate_from: Some(Index(5)),
         entries: vec![entry(5, 2, 10)],
         hard_state: Some(term(2)),
         ..write(2)
     };
-    storage.write(&[cut]).expect_err("the disk failed");
-    storage.write(&[entries(3, 2, 6, 6, 10)]).expect_err("poisoned");
+    storage.write(&[truncation]).expect_err("the disk failed");
+    storage.write(&[entries(3, 2, 6, 6, 10)]).expect_err("the storage must be poisoned");
     drop(storage);
     let (_, recovered) = open(&disk.durable_image()).expect("the machine starts again");
     assert_eq!(recovered.entries.last(), Some(&entry(9, 1, 10)));
@@ -271,7 +281,7 @@ pub fn pitfall_52_a_failed_truncation_stops_the_log() {
 /// With a full disk, writes are refused and nothing is lost. The same writes succeed when there is
 /// space again.
 #[test]
-pub fn no_space_refuses_and_resumes() {
+pub fn a_full_disk_refuses_writes_until_there_is_space() {
     let disk = formed_disk();
     let (mut storage, _) = open(&disk).expect("the log is valid");
     let mut model = formed_model();
@@ -318,7 +328,7 @@ fn a_segment_that_cannot_be_renamed_yet_is_kept() {
     storage.write(&[entries(1, 1, 2, 2, 10_000)]).expect("the disk has space");
     let segment = create_segment(&mut storage);
     storage.adopt(segment);
-    disk.fail_nth_for_space(OpKind::Rename, 1);
+    disk.fail_nth_as_disk_full(OpKind::Rename, 1);
     let write = entries(2, 1, 3, 3, 10_000);
     let error = storage.write(std::slice::from_ref(&write)).expect_err("the disk is full");
     assert!(matches!(error, StorageError::NoSpace { .. }), "{error}");
@@ -337,7 +347,7 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
         offset: range.start as u64,
         data: body.slice(range),
     };
-    for failing in [OpKind::Write, OpKind::Sync] {
+    for failing_operation in [OpKind::Write, OpKind::Sync] {
         let disk = formed_disk();
         let (mut storage, _) = open(&disk).expect("the log is valid");
         let begin = Write { snapshots: vec![chunk(0..half)], ..write(1) };
@@ -345,7 +355,7 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
         let end = chunk(half..body.len());
         let install = SnapshotWrite::Install(snapshot.clone());
         let vote = Write { snapshots: vec![end, install], hard_state: Some(term(4)), ..write(2) };
-        disk.fail_nth_for_space(failing, 1);
+        disk.fail_nth_as_disk_full(failing_operation, 1);
         let written = storage.write(&[vote]).expect("the log has space");
         assert_eq!((written.install_failed, written.no_space), (vec![], vec![snapshot.position]));
         let (_, recovered) = open(&disk.durable_image()).expect("everything is durable");
@@ -353,10 +363,10 @@ fn a_vote_is_written_although_a_snapshot_does_not_fit() {
     }
 }
 
-/// If a segment job finishes after the log has created that segment itself, the job's file is
-/// discarded.
+/// A segment job prepares the next segment in the background. If the log has created that segment
+/// itself before the job finishes, the job's file is discarded.
 #[test]
-fn a_late_segment_is_discarded() {
+fn a_segment_that_was_prepared_too_late_is_discarded() {
     let disk = formed_disk();
     let (mut storage, _) = open(&disk).expect("the log is valid");
     let job = storage.segment_job().expect("there is no next segment");

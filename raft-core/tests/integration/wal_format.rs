@@ -6,8 +6,8 @@ use crate::wal_support::{
     CLUSTER, NODE, at, entries, first_entry, formed_disk, leader_snapshot, open, term, write,
 };
 use raft_core::storage::format::{
-    BATCH_HEAD, BatchHeader, FORMAT, HeaderError, Mismatch, PAGE, Record, RecordKind, SECTOR,
-    SegmentChecksum, SegmentHeader, encode_batch, read_batch_header, read_records,
+    BATCH_HEADER_BYTES, BatchHeader, FORMAT, HeaderError, Mismatch, PAGE, Record, RecordKind,
+    SECTOR, SegmentChecksum, SegmentHeader, encode_batch, read_batch_header, read_records,
 };
 use raft_core::storage::snapshot::FileOwner;
 use raft_core::types::Index;
@@ -24,7 +24,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An entry of three bytes and a close record.
+/// An entry of three bytes, and a close record, which marks the end of a segment.
 fn records() -> Vec<Record<Vec<u8>>> {
     let entry = Record {
         kind: RecordKind::Entry,
@@ -107,7 +107,7 @@ fn batches(disk: &raft_core::storage::simulated_disk::SimulatedDisk) -> Vec<Vec<
             payload: record.payload.to_vec(),
         });
         all.push(owned.collect());
-        offset += header.extent();
+        offset += header.padded_length();
     }
     all
 }
@@ -119,7 +119,7 @@ fn kinds(batch: &[Record<Vec<u8>>]) -> Vec<RecordKind> {
 /// pitfall 34 (see `docs/raft.md`): a new term is written in the same batch as the entries of that
 /// term, and before them.
 #[test]
-fn pitfall_34_terms_stand_before_their_entries() {
+fn pitfall_34_a_term_is_written_before_its_entries() {
     let disk = formed_disk();
     let (mut storage, _) = open(&disk).expect("the log is valid");
     let cut = Write {
@@ -140,7 +140,7 @@ fn pitfall_34_terms_stand_before_their_entries() {
 
     let batches = batches(&disk);
     use RecordKind::{Entry, HardState, SnapshotMark, State, Truncate};
-    assert_eq!(kinds(&batches[0]), [State, HardState, Entry], "forming");
+    assert_eq!(kinds(&batches[0]), [State, HardState, Entry], "the first batch of a new node");
     assert_eq!(kinds(&batches[1]), [], "an empty batch after forming");
     assert_eq!(kinds(&batches[2]), [Entry, Entry, HardState, Truncate, Entry, Entry]);
     assert_eq!(kinds(&batches[3]), [SnapshotMark, HardState, Entry]);
@@ -169,22 +169,22 @@ fn zero_sectors_are_counted() {
     // The payload begins in the first sector and ends in the fifth. So all sectors but the first
     // contain only zeroes.
     assert_eq!(header.zero_sectors, 4);
-    assert_eq!(header.length as usize, BATCH_HEAD + 32 + 4 * SECTOR);
+    assert_eq!(header.length as usize, BATCH_HEADER_BYTES + 32 + 4 * SECTOR);
 }
 
 /// Every flipped bit in the page of a segment header or of a batch is detected.
 #[test]
 fn every_flipped_bit_is_detected() {
-    let (checksum, whole, _) = file(&records());
-    for bit in 0..whole.len() * 8 {
-        let mut flipped = whole.clone();
+    let (checksum, intact_file, _) = file(&records());
+    for bit in 0..intact_file.len() * 8 {
+        let mut flipped = intact_file.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         if bit < PAGE * 8 {
             let damage = SegmentHeader::decode(&flipped[..PAGE]).expect_err("a flipped header");
             assert!(matches!(damage, HeaderError::Damaged(_)), "bit {bit}: {damage:?}");
         } else {
             let damage = read(&flipped, &checksum).expect_err("a flipped batch");
-            assert!((PAGE as u64..whole.len() as u64).contains(&damage.offset), "bit {bit}");
+            assert!((PAGE as u64..intact_file.len() as u64).contains(&damage.offset), "bit {bit}");
         }
     }
 }
@@ -192,16 +192,17 @@ fn every_flipped_bit_is_detected() {
 /// A batch is invalid in another segment, and at another position in the same segment.
 #[test]
 fn a_batch_is_valid_only_at_its_own_position() {
-    let (_, whole, _) = file(&records());
-    assert!(read(&whole, &SegmentChecksum::new(header().salt + 1)).is_err());
-    let mut moved = whole.clone();
-    moved.extend_from_slice(&whole[PAGE..]);
+    let (_, intact_file, _) = file(&records());
+    assert!(read(&intact_file, &SegmentChecksum::new(header().salt + 1)).is_err());
+    let mut moved = intact_file.clone();
+    moved.extend_from_slice(&intact_file[PAGE..]);
     let checksum = SegmentChecksum::new(header().salt);
     assert!(read_batch_header(&checksum, &moved, 2 * PAGE as u64).is_err());
 }
 
 #[test]
 fn a_newer_format_is_not_reported_as_damage() {
+    // The format number is at offset 8, and the feature flags are at offset 12.
     for (at, value) in [(8, FORMAT + 1), (12, 1)] {
         let mut page = header().encode();
         page[at..at + 4].copy_from_slice(&value.to_le_bytes());

@@ -17,24 +17,24 @@ pub enum Action {
     /// Writes a higher term and entries of that term.
     NewTerm { entries: u64 },
     /// Replaces the last entries by the same number of entries of a higher term.
-    Cut { entries: u64 },
+    ReplaceLastEntries { entries: u64 },
     /// Takes a snapshot that ends `below` entries before the end of the log.
     Snapshot { below: u64 },
     /// Installs a snapshot from the leader that ends `above` entries past the end of the log.
     Install { above: u64 },
     /// Writes an empty batch, as an idle node does.
-    Idle,
+    EmptyBatch,
     /// Creates the next segment before it is needed.
     NextSegment,
     /// Removes files that are not needed any more.
     Remove,
     /// Restarts the process between two writes.
     Restart,
-    /// The machine loses power between two writes. The seed `survive` chooses which unsynced
+    /// The machine loses power between two writes. `crash_seed` chooses which unsynced
     /// changes survive.
-    Crash { survive: u64 },
+    Crash { crash_seed: u64 },
     /// The machine loses power during an append, after `operations` disk operations.
-    CrashDuringAppend { operations: u64, survive: u64 },
+    CrashDuringAppend { operations: u64, crash_seed: u64 },
 }
 
 pub fn actions() -> impl Strategy<Value = Vec<Action>> {
@@ -43,16 +43,16 @@ pub fn actions() -> impl Strategy<Value = Vec<Action>> {
         5 => (1..4_u64, 1..4_u64, length)
             .prop_map(|(writes, entries, length)| Action::Append { writes, entries, length }),
         2 => (0..3_u64).prop_map(|entries| Action::NewTerm { entries }),
-        2 => (1..5_u64).prop_map(|entries| Action::Cut { entries }),
+        2 => (1..5_u64).prop_map(|entries| Action::ReplaceLastEntries { entries }),
         2 => (0..4_u64).prop_map(|below| Action::Snapshot { below }),
         1 => (1..20_u64).prop_map(|above| Action::Install { above }),
-        1 => Just(Action::Idle),
+        1 => Just(Action::EmptyBatch),
         1 => Just(Action::NextSegment),
         1 => Just(Action::Remove),
         1 => Just(Action::Restart),
-        1 => any::<u64>().prop_map(|survive| Action::Crash { survive }),
+        1 => any::<u64>().prop_map(|crash_seed| Action::Crash { crash_seed }),
         2 => (0..12_u64, any::<u64>())
-            .prop_map(|(operations, survive)| Action::CrashDuringAppend { operations, survive }),
+            .prop_map(|(operations, crash_seed)| Action::CrashDuringAppend { operations, crash_seed }),
     ];
     prop::collection::vec(action, 1..40)
 }
@@ -62,12 +62,14 @@ struct World {
     disk: SimulatedDisk,
     storage: Option<Storage>,
     model: Model,
-    id: u64,
+    /// The id of the latest write.
+    last_write_id: u64,
 }
 
 impl World {
     fn new() -> World {
-        let mut world = World { disk: formed_disk(), storage: None, model: formed_model(), id: 0 };
+        let mut world =
+            World { disk: formed_disk(), storage: None, model: formed_model(), last_write_id: 0 };
         world.start();
         world
     }
@@ -78,7 +80,7 @@ impl World {
             open(&self.disk).unwrap_or_else(|error| panic!("the log cannot be opened: {error}"));
         assert_eq!(self.model.compare(&recovered), Ok(()));
         self.storage = Some(storage);
-        self.id = 0;
+        self.last_write_id = 0;
     }
 
     fn storage(&mut self) -> &mut Storage {
@@ -92,13 +94,16 @@ impl World {
 
     /// A write of `entries` entries of this term after the index `last`.
     fn next_write(&mut self, term: u64, last: u64, entries: u64, length: usize) -> Write {
-        self.id += 1;
+        self.last_write_id += 1;
         let entries = (last + 1..=last + entries).map(|index| entry(index, term, length));
-        Write { entries: entries.collect(), ..write(self.id) }
+        Write { entries: entries.collect(), ..write(self.last_write_id) }
     }
 
     fn vote_in_next_term(&self) -> HardState {
-        HardState { term: self.model.hard_state.term.next(), vote: Some(NodeId(self.id)) }
+        HardState {
+            term: self.model.hard_state.term.next(),
+            vote: Some(NodeId(self.last_write_id)),
+        }
     }
 
     fn act(&mut self, action: Action) {
@@ -115,9 +120,10 @@ impl World {
                 let next = self.next_write(term + 1, last, entries, 20);
                 self.write(&[Write { hard_state, ..next }]);
             }
-            Action::Cut { entries } => {
-                let floor = self.model.snapshot.as_ref().map_or(1, |meta| meta.position.index.0);
-                let first = (last + 1).saturating_sub(entries).max(floor + 1);
+            Action::ReplaceLastEntries { entries } => {
+                let snapshot_index =
+                    self.model.snapshot.as_ref().map_or(1, |meta| meta.position.index.0);
+                let first = (last + 1).saturating_sub(entries).max(snapshot_index + 1);
                 // The entries to replace must be in the log.
                 if self.model.log.first().is_none_or(|oldest| first <= oldest.index().0) {
                     return;
@@ -139,19 +145,19 @@ impl World {
                 let mut writer = snapshots.writer(position, &membership()).expect("the disk works");
                 writer.write_piece(position.to_string().as_bytes()).expect("the disk works");
                 let mark = SnapshotWrite::RecordInLog(writer.finish().expect("the disk works"));
-                self.id += 1;
-                self.write(&[Write { snapshots: vec![mark], ..write(self.id) }]);
+                self.last_write_id += 1;
+                self.write(&[Write { snapshots: vec![mark], ..write(self.last_write_id) }]);
             }
             Action::Install { above } => {
                 let (meta, data) = leader_snapshot(at(last + above, term));
                 let chunk = SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data };
                 let snapshots = vec![chunk, SnapshotWrite::Install(meta)];
-                self.id += 1;
-                let install = Write { snapshots, ..write(self.id) };
+                self.last_write_id += 1;
+                let install = Write { snapshots, ..write(self.last_write_id) };
                 let next = self.next_write(term, last + above, 1, 30);
                 self.write(&[install, next]);
             }
-            Action::Idle => self.storage().seal_last_batch().expect("the disk works"),
+            Action::EmptyBatch => self.storage().seal_last_batch().expect("the disk works"),
             Action::NextSegment => {
                 if let Some(job) = self.storage().segment_job() {
                     self.storage().adopt(job.run().expect("the disk works"));
@@ -163,15 +169,15 @@ impl World {
                 }
             }
             Action::Restart => self.start(),
-            Action::Crash { survive } => {
-                self.disk = crash(&self.disk, survive);
+            Action::Crash { crash_seed } => {
+                self.disk = crash(&self.disk, crash_seed);
                 self.start();
             }
-            Action::CrashDuringAppend { operations, survive } => {
+            Action::CrashDuringAppend { operations, crash_seed } => {
                 let next = self.next_write(term, last, 2, 1500);
                 self.disk.stop_after_ops(Some(operations));
                 let acknowledged = self.storage().write(std::slice::from_ref(&next)).is_ok();
-                self.disk = crash(&self.disk, survive);
+                self.disk = crash(&self.disk, crash_seed);
                 let mut after = self.model.clone();
                 after.apply(&next);
                 let (_, recovered) = open(&self.disk).expect("a crash must not look like damage");
@@ -184,10 +190,10 @@ impl World {
     }
 }
 
-/// The disk after a power failure. A random generator with the seed `survive` chooses which
+/// The disk after a power failure. A random generator with the seed `crash_seed` chooses which
 /// unsynced changes survive.
-fn crash(disk: &SimulatedDisk, survive: u64) -> SimulatedDisk {
-    let mut random = survive;
+fn crash(disk: &SimulatedDisk, crash_seed: u64) -> SimulatedDisk {
+    let mut random = crash_seed;
     disk.crash_image(|_| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         random >> 63 == 1

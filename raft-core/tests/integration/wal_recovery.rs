@@ -20,8 +20,8 @@ use raft_core::storage::{FileRemover, Storage, WAL_DIR};
 use raft_core::types::{ClusterId, NodeId, Payload};
 use raft_core::write::{Recovered, SnapshotWrite, Write};
 
-const FIRST: &str = "wal/0000000001.log";
-const SECOND: &str = "wal/0000000002.log";
+const FIRST_SEGMENT: &str = "wal/0000000001.log";
+const SECOND_SEGMENT: &str = "wal/0000000002.log";
 
 /// Runs these steps. Returns the disk, including unsynced writes, and its expected state.
 fn disk_after(steps: &[Step]) -> (SimulatedDisk, Model) {
@@ -38,14 +38,14 @@ fn one_batch(length: usize) -> (SimulatedDisk, Model) {
 
 /// Three batches of one entry each.
 fn three_batches() -> (SimulatedDisk, Model) {
-    let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
-    disk_after(&[one(1), one(2), one(3)])
+    let write_one_entry = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
+    disk_after(&[write_one_entry(1), write_one_entry(2), write_one_entry(3)])
 }
 
 /// A log with several segments.
 fn several_segments() -> (SimulatedDisk, Model) {
-    let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
-    disk_after(&(1..=14).map(one).chain([Step::Idle]).collect::<Vec<_>>())
+    let write_one_entry = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, 700)]);
+    disk_after(&(1..=14).map(write_one_entry).chain([Step::EmptyBatch]).collect::<Vec<_>>())
 }
 
 /// The offset and the header of each batch in a segment file.
@@ -58,12 +58,12 @@ fn batches(disk: &SimulatedDisk, path: &str) -> Vec<(u64, BatchHeader)> {
         && let Ok(Some(header)) = read_batch_header(&checksum, &file, offset)
     {
         found.push((offset, header));
-        offset += header.extent();
+        offset += header.padded_length();
     }
     found
 }
 
-fn zero(disk: &SimulatedDisk, path: &str, range: Range<u64>) {
+fn fill_with_zeroes(disk: &SimulatedDisk, path: &str, range: Range<u64>) {
     overwrite(disk, path, range.start, &vec![0; (range.end - range.start) as usize]);
 }
 
@@ -94,37 +94,41 @@ pub fn zeroes_after_the_last_batch_are_a_clean_end() {
 #[test]
 pub fn pitfall_49_an_invalid_batch_with_another_behind_it_is_damage() {
     let (disk, _) = three_batches();
-    let all = batches(&disk, FIRST);
+    let all = batches(&disk, FIRST_SEGMENT);
     let (offset, header) = all[all.len() - 2];
-    flip_bit(&disk, FIRST, (offset + header.length - 1) * 8);
-    let found = assert_damage(&disk, FIRST);
+    flip_bit(&disk, FIRST_SEGMENT, (offset + header.length - 1) * 8);
+    let found = assert_damage(&disk, FIRST_SEGMENT);
     assert!((offset..offset + header.length).contains(&found), "{found} is not in the batch");
 
     // Damage is also reported if one sector of the batch is zero, as if never written.
     let (disk, _) = three_batches();
-    zero(&disk, FIRST, offset + SECTOR as u64..offset + 2 * SECTOR as u64);
-    assert_damage(&disk, FIRST);
+    fill_with_zeroes(&disk, FIRST_SEGMENT, offset + SECTOR as u64..offset + 2 * SECTOR as u64);
+    assert_damage(&disk, FIRST_SEGMENT);
 
     // Damage is also reported if the whole batch is zero.
     let (disk, _) = three_batches();
-    zero(&disk, FIRST, offset..offset + header.extent());
-    assert_eq!(assert_damage(&disk, FIRST), offset);
+    fill_with_zeroes(&disk, FIRST_SEGMENT, offset..offset + header.padded_length());
+    assert_eq!(assert_damage(&disk, FIRST_SEGMENT), offset);
 }
 
-/// A segment seems to end early, either cleanly or with a torn write, but the next segment is in
-/// use. Recovery must report damage.
+/// The last batches of a segment are zeroed, wholly or in part, so the log seems to end there. But
+/// the next segment is in use, so recovery must report damage.
 #[test]
-pub fn an_end_before_a_segment_in_use_is_damage() {
-    let whole = several_segments().0;
-    let all = batches(&whole, FIRST);
-    let (close, _) = all[all.len() - 1];
+pub fn an_early_end_of_a_segment_is_damage_if_the_next_is_in_use() {
+    let intact_disk = several_segments().0;
+    let all = batches(&intact_disk, FIRST_SEGMENT);
+    let (close_offset, _) = all[all.len() - 1];
     let (last, header) = all[all.len() - 2];
-    let end = close + PAGE as u64;
-    for gone in [close..end, last + SECTOR as u64..end, last..end] {
-        let disk = whole.full_image();
-        zero(&disk, FIRST, gone.clone());
-        let offset = assert_damage(&disk, FIRST);
-        assert_eq!(offset, if gone.start == close { close } else { last }, "{gone:?} {header:?}");
+    let end = close_offset + PAGE as u64;
+    for zeroed_range in [close_offset..end, last + SECTOR as u64..end, last..end] {
+        let disk = intact_disk.image_with_all_changes();
+        fill_with_zeroes(&disk, FIRST_SEGMENT, zeroed_range.clone());
+        let offset = assert_damage(&disk, FIRST_SEGMENT);
+        assert_eq!(
+            offset,
+            if zeroed_range.start == close_offset { close_offset } else { last },
+            "{zeroed_range:?} {header:?}"
+        );
     }
 }
 
@@ -132,20 +136,24 @@ pub fn an_end_before_a_segment_in_use_is_damage() {
 /// some point are missing.
 #[test]
 pub fn pitfall_48_a_torn_last_batch_is_trimmed() {
-    let (whole, _) = one_batch(1000);
-    let (offset, header) = *batches(&whole, FIRST).last().expect("a batch");
+    let (intact_disk, _) = one_batch(1000);
+    let (offset, header) = *batches(&intact_disk, FIRST_SEGMENT).last().expect("a batch");
     let end = offset + header.length.next_multiple_of(SECTOR as u64);
     let sectors = (offset..end).step_by(SECTOR);
     assert!(5 < sectors.clone().count());
     for sector in sectors {
-        for gone in [sector..end, sector..sector + SECTOR as u64] {
-            let disk = whole.full_image();
-            zero(&disk, FIRST, gone.clone());
+        for zeroed_range in [sector..end, sector..sector + SECTOR as u64] {
+            let disk = intact_disk.image_with_all_changes();
+            fill_with_zeroes(&disk, FIRST_SEGMENT, zeroed_range.clone());
             let first = recovered(&disk);
-            assert_eq!(formed_model().compare(&first), Ok(()), "zeroes in {gone:?}");
-            assert_eq!(recovered(&disk.durable_image()), first, "zeroes in {gone:?}, again");
+            assert_eq!(formed_model().compare(&first), Ok(()), "zeroes in {zeroed_range:?}");
+            assert_eq!(
+                recovered(&disk.durable_image()),
+                first,
+                "zeroes in {zeroed_range:?}, again"
+            );
             // The torn batch must not come back, and new entries can be written.
-            let (mut storage, _) = open(&disk).expect("trimmed");
+            let (mut storage, _) = open(&disk).expect("the torn batch must be gone");
             storage.write(&[entries(1, 1, 2, 2, 1000)]).expect("a healthy disk");
             assert_eq!(recovered(&disk).entries.len(), 2);
         }
@@ -159,49 +167,49 @@ pub fn pitfall_48_zero_sectors_of_a_payload_are_not_missing() {
     let mut zeroes = entries(1, 1, 2, 2, 4000);
     let payload = vec![0; 2000].into_iter().chain(vec![1; 1000]).collect::<Vec<u8>>();
     zeroes.entries[0].payload = Payload::Command(payload.into());
-    let (whole, model) = disk_after(&[Step::Write(vec![zeroes])]);
-    assert_eq!(model.compare(&recovered(&whole.full_image())), Ok(()));
-    let (offset, header) = *batches(&whole, FIRST).last().expect("a batch");
+    let (intact_disk, model) = disk_after(&[Step::Write(vec![zeroes])]);
+    assert_eq!(model.compare(&recovered(&intact_disk.image_with_all_changes())), Ok(()));
+    let (offset, header) = *batches(&intact_disk, FIRST_SEGMENT).last().expect("a batch");
     assert!(0 < header.zero_sectors);
 
-    let flipped = whole.full_image();
-    flip_bit(&flipped, FIRST, (offset + header.length - 1) * 8);
-    assert_damage(&flipped, FIRST);
+    let flipped = intact_disk.image_with_all_changes();
+    flip_bit(&flipped, FIRST_SEGMENT, (offset + header.length - 1) * 8);
+    assert_damage(&flipped, FIRST_SEGMENT);
 
     let missing = offset + header.length.next_multiple_of(SECTOR as u64) - SECTOR as u64;
-    zero(&whole, FIRST, missing..missing + SECTOR as u64);
-    assert_eq!(formed_model().compare(&recovered(&whole)), Ok(()));
+    fill_with_zeroes(&intact_disk, FIRST_SEGMENT, missing..missing + SECTOR as u64);
+    assert_eq!(formed_model().compare(&recovered(&intact_disk)), Ok(()));
 }
 
 #[test]
 pub fn an_invalid_last_batch_without_a_missing_sector_is_damage() {
     let (disk, _) = one_batch(1000);
-    let (offset, header) = *batches(&disk, FIRST).last().expect("a batch");
-    flip_bit(&disk, FIRST, (offset + header.length - 1) * 8);
-    assert_damage(&disk, FIRST);
+    let (offset, header) = *batches(&disk, FIRST_SEGMENT).last().expect("a batch");
+    flip_bit(&disk, FIRST_SEGMENT, (offset + header.length - 1) * 8);
+    assert_damage(&disk, FIRST_SEGMENT);
 }
 
 #[test]
 pub fn an_unreadable_header_is_damage() {
     for byte in [0, 5, 9, 17, 25, 29, 33, 37] {
         let (disk, _) = one_batch(10);
-        let (offset, _) = *batches(&disk, FIRST).last().expect("a batch");
-        flip_bit(&disk, FIRST, (offset + byte) * 8);
-        assert_damage(&disk, FIRST);
+        let (offset, _) = *batches(&disk, FIRST_SEGMENT).last().expect("a batch");
+        flip_bit(&disk, FIRST_SEGMENT, (offset + byte) * 8);
+        assert_damage(&disk, FIRST_SEGMENT);
     }
 }
 
 #[test]
 pub fn bytes_between_batches_are_damage() {
     let (disk, _) = one_batch(10);
-    let (offset, header) = *batches(&disk, FIRST).last().expect("a batch");
-    overwrite(&disk, FIRST, offset + header.length, &[1]);
-    assert_eq!(assert_damage(&disk, FIRST), offset + header.length);
+    let (offset, header) = *batches(&disk, FIRST_SEGMENT).last().expect("a batch");
+    overwrite(&disk, FIRST_SEGMENT, offset + header.length, &[1]);
+    assert_eq!(assert_damage(&disk, FIRST_SEGMENT), offset + header.length);
 
-    let whole = several_segments().0;
-    let length = contents(&whole, FIRST).len() as u64;
-    overwrite(&whole, FIRST, length - 1, &[1]);
-    assert_damage(&whole, FIRST);
+    let intact_disk = several_segments().0;
+    let length = contents(&intact_disk, FIRST_SEGMENT).len() as u64;
+    overwrite(&intact_disk, FIRST_SEGMENT, length - 1, &[1]);
+    assert_damage(&intact_disk, FIRST_SEGMENT);
 }
 
 #[test]
@@ -217,17 +225,17 @@ pub fn missing_segments_are_damage() {
 
     // A segment in the middle is missing.
     let (disk, _) = several_segments();
-    remove(&disk, SECOND);
+    remove(&disk, SECOND_SEGMENT);
     assert_damage(&disk, WAL_DIR);
 
     // The first segment is missing.
     let (disk, _) = several_segments();
-    remove(&disk, FIRST);
+    remove(&disk, FIRST_SEGMENT);
     assert_damage(&disk, WAL_DIR);
 
     // The only segment is missing.
     let (disk, _) = one_batch(10);
-    remove(&disk, FIRST);
+    remove(&disk, FIRST_SEGMENT);
     assert_damage(&disk, WAL_DIR);
 }
 
@@ -235,14 +243,14 @@ pub fn missing_segments_are_damage() {
 pub fn a_segment_of_another_length_is_damage() {
     for length in [0, 100, PAGE as u64, 16 << 10, (32 << 10) - 1] {
         let (disk, _) = several_segments();
-        cut(&disk, FIRST, length);
-        assert_damage(&disk, FIRST);
+        cut(&disk, FIRST_SEGMENT, length);
+        assert_damage(&disk, FIRST_SEGMENT);
     }
     let (disk, _) = one_batch(10);
-    let mut longer = contents(&disk, FIRST);
+    let mut longer = contents(&disk, FIRST_SEGMENT);
     longer.resize(longer.len() + PAGE, 0);
-    put(&disk, FIRST, &longer);
-    assert_damage(&disk, FIRST);
+    put(&disk, FIRST_SEGMENT, &longer);
+    assert_damage(&disk, FIRST_SEGMENT);
 }
 
 #[test]
@@ -254,7 +262,7 @@ pub fn foreign_segments_are_refused() {
         let error =
             Storage::open(disk_of_node(&disk).expect("a directory"), &meta, options(9)).map(|_| ());
         assert!(image(&disk) == before);
-        error.expect_err("foreign")
+        error.expect_err("a foreign segment must be refused")
     };
     let error = open_as(NodeId(8), CLUSTER);
     assert!(matches!(error, StorageError::ForeignNode { found: NODE, .. }), "{error}");
@@ -262,8 +270,8 @@ pub fn foreign_segments_are_refused() {
     assert!(matches!(error, StorageError::ForeignCluster { found: CLUSTER, .. }), "{error}");
     // A segment of this node, stored under the file name of a different segment.
     let (disk, _) = several_segments();
-    put(&disk, SECOND, &contents(&disk, FIRST));
-    assert_damage(&disk, SECOND);
+    put(&disk, SECOND_SEGMENT, &contents(&disk, FIRST_SEGMENT));
+    assert_damage(&disk, SECOND_SEGMENT);
 }
 
 /// A segment from another log of the same node is reported as damage even if its number is right,
@@ -271,25 +279,26 @@ pub fn foreign_segments_are_refused() {
 #[test]
 pub fn a_segment_of_another_log_is_damage() {
     let log = |length: usize| {
-        let one = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, length)]);
-        disk_after(&(1..=7).map(one).chain([Step::Idle]).collect::<Vec<_>>()).0
+        let write_one_entry = |id| Step::Write(vec![entries(id, 1, id + 1, id + 1, length)]);
+        disk_after(&(1..=7).map(write_one_entry).chain([Step::EmptyBatch]).collect::<Vec<_>>()).0
     };
     let (disk, other) = (log(700), log(701));
     assert_eq!(disk.list(WAL_DIR).expect("the folder").len(), 2);
-    put(&disk, SECOND, &contents(&other, SECOND));
-    assert_damage(&disk, SECOND);
+    put(&disk, SECOND_SEGMENT, &contents(&other, SECOND_SEGMENT));
+    assert_damage(&disk, SECOND_SEGMENT);
 }
 
 #[test]
 pub fn a_newer_format_is_refused_and_named() {
     let (disk, _) = one_batch(10);
-    let mut page = contents(&disk, FIRST)[..PAGE].to_vec();
+    let mut page = contents(&disk, FIRST_SEGMENT)[..PAGE].to_vec();
+    // Set the format number to 2, and correct the checksum of the header.
     page[8] = 2;
     let mut crc = crc32fast::Hasher::new();
     crc.update(&page[..60]);
     crc.update(&page[64..]);
     page[60..64].copy_from_slice(&crc.finalize().to_le_bytes());
-    overwrite(&disk, FIRST, 0, &page);
+    overwrite(&disk, FIRST_SEGMENT, 0, &page);
     let before = image(&disk);
     let error = open(&disk).map(|_| ()).expect_err("a newer format");
     assert!(matches!(error, StorageError::NewerFormat { found: 2, known: 1, .. }), "{error}");
@@ -300,21 +309,21 @@ pub fn a_newer_format_is_refused_and_named() {
 /// is reported as damage in the right file.
 #[test]
 pub fn a_thousand_flipped_bits_are_found() {
-    let (whole, _) = several_segments();
-    let names = whole.list(WAL_DIR).expect("the folder is there");
+    let (intact_disk, _) = several_segments();
+    let names = intact_disk.list(WAL_DIR).expect("the folder is there");
     let paths: Vec<String> = names.iter().map(|name| format!("{WAL_DIR}/{name}")).collect();
-    let proven = |path: &String| match batches(&whole, path).last() {
+    let synced_bytes = |path: &String| match batches(&intact_disk, path).last() {
         // Leave out the last batch of the last segment: damage there may look like a torn write.
         Some((offset, _)) if Some(path) == paths.last() => *offset,
-        _ => contents(&whole, path).len() as u64,
+        _ => contents(&intact_disk, path).len() as u64,
     };
     let mut random = 12345_u64;
     for _ in 0..1000 {
         random =
             random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let path = &paths[(random >> 33) as usize % paths.len()];
-        let bit = (random >> 20) % (proven(path) * 8);
-        let disk = whole.full_image();
+        let bit = (random >> 20) % (synced_bytes(path) * 8);
+        let disk = intact_disk.image_with_all_changes();
         flip_bit(&disk, path, bit);
         assert_damage(&disk, path);
     }
@@ -366,9 +375,9 @@ pub fn if_the_newest_snapshot_is_damaged_the_older_one_is_used() {
     assert_eq!(without_snapshot.compare(&recovered(&disk)), Ok(()));
 }
 
-/// The newest snapshot is damaged, and is removed when the next snapshot is written. Its mark (the
-/// log record that names it) is still there at the next start, but is ignored: the older snapshot
-/// is kept as the fallback.
+/// Of the snapshots 3@1 and 6@1, the newer one is damaged. Its file is removed when snapshot 8@1 is
+/// written, but the log record that names it (its *mark*) stays. The next start must ignore that
+/// mark, and keep 3@1 as the fallback for 8@1.
 #[test]
 fn a_removed_snapshot_is_not_the_one_to_fall_back_to() {
     let (disk, _) = two_snapshots();
@@ -397,20 +406,21 @@ pub fn a_damaged_snapshot_is_damage_if_the_log_before_it_is_gone() {
     let (meta, body) = leader_snapshot(at(50, 4));
     let chunk = SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data: body };
     let install = Write { snapshots: vec![chunk, SnapshotWrite::Install(meta)], ..write(1) };
-    let (whole, _) = disk_after(&[Step::Write(vec![install])]);
-    let path = &snapshot_paths(&whole)[0];
+    let (intact_disk, _) = disk_after(&[Step::Write(vec![install])]);
+    let path = &snapshot_paths(&intact_disk)[0];
 
-    let disk = whole.full_image();
+    let disk = intact_disk.image_with_all_changes();
     flip_bit(&disk, path, 8 * 8);
     assert_damage(&disk, path);
 
-    let disk = whole.full_image();
+    let disk = intact_disk.image_with_all_changes();
     disk.remove(path).expect("the file exists");
     assert_damage(&disk, "snap");
 }
 
-/// pitfall 46: the older snapshot can still be used after segments were removed. Its mark is copied
-/// to later segments, and the entries after the snapshot are kept.
+/// pitfall 46: the older snapshot can still be used after segments were removed. The log record
+/// that names this snapshot is copied to later segments, and the entries after the snapshot are
+/// kept.
 #[test]
 pub fn pitfall_46_the_older_snapshot_can_be_used_after_segments_were_removed() {
     let (disk, model) = disk_after(&[
@@ -446,14 +456,14 @@ pub fn a_snapshot_without_a_mark_is_removed() {
 }
 
 /// If the log ends with an empty batch, the last write is known to be synced, so a start need not
-/// rewrite the last segment. A rewrite can be recognized by its new salt.
+/// rewrite the last segment. A rewritten segment has a new salt (a random number in its header).
 #[test]
 pub fn a_log_that_ends_with_an_empty_batch_is_not_rewritten() {
     let salt = |disk: &SimulatedDisk| {
-        let file = contents(disk, FIRST);
+        let file = contents(disk, FIRST_SEGMENT);
         SegmentHeader::decode(&file[..PAGE]).expect("a valid header").salt
     };
-    let steps = [Step::Write(vec![entries(1, 1, 2, 3, 100)]), Step::Idle];
+    let steps = [Step::Write(vec![entries(1, 1, 2, 3, 100)]), Step::EmptyBatch];
     let (idle, model) = disk_after(&steps);
     let before = salt(&idle);
     assert_eq!(model.compare(&recovered(&idle)), Ok(()));
@@ -463,5 +473,5 @@ pub fn a_log_that_ends_with_an_empty_batch_is_not_rewritten() {
     let before = salt(&busy);
     assert_eq!(model.compare(&recovered(&busy)), Ok(()));
     assert_ne!(salt(&busy), before);
-    assert!(is_zero(&contents(&busy, FIRST)[7 * PAGE..]));
+    assert!(is_zero(&contents(&busy, FIRST_SEGMENT)[7 * PAGE..]));
 }

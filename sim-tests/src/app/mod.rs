@@ -73,12 +73,12 @@ pub trait App: Sized + fmt::Debug + 'static {
     /// values that contain it are unique too. `last` is the last answer that this client got about
     /// the key.
     fn request(op: &ClientOp, id: OpId, last: Option<&Self::Answer>) -> Self::Request;
-    /// Whether the request may change something.
+    /// Whether the request can change the state.
     fn is_write(request: &Self::Request) -> bool;
     /// A digest of a reply; equal replies have equal digests.
     fn digest_reply(reply: &<Self::State as StateMachine>::Reply) -> u64;
-    /// A digest that is compared more often than [`whole_digest`], and so should be cheaper. It may
-    /// leave out large parts of the state that rarely change, such as a history.
+    /// A digest that is compared more often than [`whole_digest`], and so should be cheaper. It is
+    /// allowed to leave out large parts of the state that rarely change, such as a history.
     fn partial_digest(state: &Self::State) -> u64 {
         whole_digest(state)
     }
@@ -103,7 +103,7 @@ pub trait App: Sized + fmt::Debug + 'static {
     }
     /// What the answer says about the outcome of the request.
     fn classify(answer: &Self::Answer) -> AnswerKind;
-    /// Whether a client may send this request again if its outcome is unknown.
+    /// Whether it is safe to send this request again if its outcome is unknown.
     fn is_repeatable(_request: &Self::Request) -> bool {
         false
     }
@@ -132,7 +132,8 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn served_key(_state: &Self::State) -> Option<u16> {
         Some(0)
     }
-    /// The tasks of a new leader in a plan with several clusters. `state` is its state machine.
+    /// The background tasks of a new leader in a plan with several clusters. `state` is its state
+    /// machine.
     fn leader_tasks(_state: &Self::State, _plan: &Plan) -> Vec<Box<dyn Task<Self>>> {
         Vec::new()
     }
@@ -141,7 +142,8 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn operator_task(_plan: &Plan, _change: MapChange) -> Option<Box<dyn Task<Self>>> {
         None
     }
-    /// The cluster that has `role` in a move at `step`; `None` if `state` shows no such move.
+    /// If `state` shows a move of keys between clusters that is at `step`, the cluster that has
+    /// `role` in that move.
     fn cluster_in_move(_state: &Self::State, _step: MoveStep, _role: MoveRole) -> Option<Cluster> {
         None
     }
@@ -166,11 +168,11 @@ pub trait App: Sized + fmt::Debug + 'static {
 /// What an answer says about its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
-    /// It was carried out.
+    /// The request was carried out.
     Answered,
-    /// It was not carried out and will not be. Every read that failed is also `NotApplied`.
+    /// The request was not carried out and will not be. This includes every read that failed.
     NotApplied,
-    /// It is unknown whether it was or will be carried out.
+    /// It is unknown whether the request was or will be carried out.
     Unknown,
 }
 
@@ -185,7 +187,7 @@ pub struct NodeView {
     pub leader_term: Option<Term>,
     /// When the leader was last heard from.
     pub contact: Option<Time>,
-    /// Whether its state is being restored from a snapshot.
+    /// Whether this node's state is being restored from a snapshot.
     pub restoring: bool,
 }
 
@@ -223,8 +225,8 @@ pub enum CallInput<A: App> {
     Begin,
     /// The result of [`CallStep::Propose`].
     Proposed(Outcome<<A::State as StateMachine>::Reply>),
-    /// The result of [`CallStep::Barrier`].
-    Barrier(Result<Index, ReadRefusal>),
+    /// The result of [`CallStep::ReadBarrier`].
+    ReadBarrier(Result<Index, ReadRefusal>),
     /// The result of [`CallStep::Read`] if another cluster owns the key.
     WrongCluster,
     /// The other node's answer after [`CallStep::Forward`] or [`CallStep::ForwardToCluster`].
@@ -244,7 +246,7 @@ pub enum CallStep<A: App> {
     /// Propose this command on this node.
     Propose(Bytes),
     /// Wait until the state of this node is fresh enough for a linearizable read.
-    Barrier,
+    ReadBarrier,
     /// Read the state of this node; then the call is over.
     Read,
     /// Forward the request to the leader.
@@ -261,7 +263,8 @@ pub enum CallStep<A: App> {
         /// How often the request has been forwarded, this time included.
         hops: u8,
     },
-    /// Wait until there is another leader, or until this time.
+    /// Wait before trying again: until there is another leader, but at most until this time. A
+    /// request whose key is moving to another cluster also waits with this step.
     WaitForLeader {
         /// The end of the wait.
         until: Time,

@@ -28,7 +28,8 @@ pub struct StateDigest {
 }
 
 impl StateDigest {
-    /// The digests that are due for a state that has applied the log up to `index`.
+    /// The digests of a state that has applied the log up to `index`. The whole digest is computed
+    /// only at multiples of `WHOLE_DIGEST_EVERY`.
     pub fn at<A: App>(index: Index, state: &A::State) -> StateDigest {
         let whole = index.0.is_multiple_of(WHOLE_DIGEST_EVERY).then(|| whole_digest(state));
         StateDigest { partial: A::partial_digest(state), whole }
@@ -101,12 +102,12 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.replies_digest =
             self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 ^ A::digest_reply(&reply);
-        let is_due = at.index.0.is_multiple_of(DIGEST_EVERY);
-        let state_digest = is_due.then(|| StateDigest::at::<A>(at.index, &self.inner));
+        let is_digest_due = at.index.0.is_multiple_of(DIGEST_EVERY);
+        let state_digest = is_digest_due.then(|| StateDigest::at::<A>(at.index, &self.inner));
         let (command, replies_digest) = (command.clone(), self.replies_digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
         self.events.get_mut().push_back(applied);
-        if is_due && let Err(what) = A::validate(&self.inner) {
+        if is_digest_due && let Err(what) = A::validate(&self.inner) {
             self.events.get_mut().push_back(StateEvent::Invalid { at, what });
         }
         reply
@@ -117,9 +118,9 @@ impl<A: App> StateMachine for ObservedState<A> {
     }
 
     fn restore(&mut self, step: Restore) -> Result<(), Malformed> {
-        let ends = step == Restore::End;
+        let is_last_step = step == Restore::End;
         self.inner.restore(step)?;
-        if ends {
+        if is_last_step {
             self.replies_digest = 0;
             let state_digest = StateDigest::whole::<A>(&self.inner);
             self.events.get_mut().push_back(StateEvent::Restored { state_digest });

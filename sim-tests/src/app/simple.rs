@@ -72,8 +72,8 @@ impl<S: SimpleApp> App for S {
 }
 
 /// The request handling of a [`SimpleApp`]. The leader proposes a command itself. Any other node
-/// forwards it to the leader, unless it was forwarded before. A read waits until the state of its
-/// node is fresh enough. Nothing is retried.
+/// forwards it to the leader, unless the command was forwarded before. A read waits until the state
+/// of its node is fresh enough. Nothing is retried.
 pub struct SimpleCall<S> {
     /// The command; `None` for a read.
     request: Option<Bytes>,
@@ -105,7 +105,7 @@ impl<S: SimpleApp> Call<S> for SimpleCall<S> {
     ) -> CallStep<S> {
         let not_applied = CallStep::End(Err(SimpleFailure::NotApplied));
         match (input, &self.request) {
-            (CallInput::Begin, None) => CallStep::Barrier,
+            (CallInput::Begin, None) => CallStep::ReadBarrier,
             (CallInput::Begin, Some(command)) => match view.leader {
                 Some(leader) if leader == view.me => CallStep::Propose(command.clone()),
                 Some(to) if self.hops == 0 => CallStep::Forward { to, hops: 1 },
@@ -115,7 +115,7 @@ impl<S: SimpleApp> Call<S> for SimpleCall<S> {
                 CallStep::End(Ok(S::digest_reply(&reply)))
             }
             (CallInput::Forwarded(answer), _) => CallStep::End(answer),
-            (CallInput::Barrier(Ok(_)), _) => CallStep::Read,
+            (CallInput::ReadBarrier(Ok(_)), _) => CallStep::Read,
             (
                 CallInput::Proposed(Outcome::Unknown(_))
                 | CallInput::ConnectionBroken

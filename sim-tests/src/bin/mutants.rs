@@ -59,31 +59,34 @@ fn run(args: &Args) -> io::Result<bool> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let workspace = package.parent().expect("the package is a folder of the workspace");
     let mutants = choose(read_mutants(&package.join("mutants"))?, &args.only)?;
-    let work = workspace.join("target/mutants");
-    let tree = work.join("tree");
-    if tree.exists() {
-        fs::remove_dir_all(&tree)?;
+    let work_dir = workspace.join("target/mutants");
+    let workspace_copy = work_dir.join("tree");
+    if workspace_copy.exists() {
+        fs::remove_dir_all(&workspace_copy)?;
     }
-    copy_folder(workspace, &tree)?;
+    copy_folder(workspace, &workspace_copy)?;
     let mut seeds_needed = Vec::new();
     writeln!(io::stdout(), "| mutant | what is wrong | caught by | seeds |\n|---|---|---|---|")?;
     for Mutant { name, what, patch } in &mutants {
-        let began = Instant::now();
-        match run_mutant(args, &tree, &work, patch)? {
+        let began_at = Instant::now();
+        match run_mutant(args, &workspace_copy, &work_dir, patch)? {
             Ok((rule, count)) => {
                 writeln!(io::stdout(), "| {name} | {what} | {rule} | {count} |")?;
                 seeds_needed.push(count);
             }
             Err(why) => writeln!(io::stdout(), "| {name} | {what} | {why} | |")?,
         }
-        writeln!(io::stderr(), "{name}: {} s", began.elapsed().as_secs())?;
+        writeln!(io::stderr(), "{name}: {} s", began_at.elapsed().as_secs())?;
     }
     seeds_needed.sort_unstable();
     let median = seeds_needed.get(seeds_needed.len() / 2).unwrap_or(&0);
     let (caught, maximum) = (seeds_needed.len(), seeds_needed.last().unwrap_or(&0));
-    let all = mutants.len();
-    writeln!(io::stdout(), "\n{caught} of {all} caught, median {median} seeds, maximum {maximum}")?;
-    Ok(caught == all)
+    let total = mutants.len();
+    writeln!(
+        io::stdout(),
+        "\n{caught} of {total} caught, median {median} seeds, maximum {maximum}"
+    )?;
+    Ok(caught == total)
 }
 
 /// Reads the patches in this folder. The first line of each is `M7: what is wrong`.
@@ -115,44 +118,44 @@ fn choose(mut mutants: Vec<Mutant>, names: &[String]) -> io::Result<Vec<Mutant>>
 /// of seeds, or why it was not caught.
 fn run_mutant(
     args: &Args,
-    tree: &Path,
-    work: &Path,
+    workspace_copy: &Path,
+    work_dir: &Path,
     patch: &Path,
 ) -> io::Result<Result<(String, u64), String>> {
     let apply = |options: &[&str]| {
         let mut command = Command::new("git");
         // The copy is not a repository. Keep git from finding the workspace's repository.
-        command.env("GIT_CEILING_DIRECTORIES", work);
-        command.arg("apply").args(options).arg(patch).current_dir(tree).status()
+        command.env("GIT_CEILING_DIRECTORIES", work_dir);
+        command.arg("apply").args(options).arg(patch).current_dir(workspace_copy).status()
     };
     if !apply(&[])?.success() {
         return Ok(Err("the patch no longer applies".to_owned()));
     }
-    let target = work.join("target");
-    let built = Command::new(env!("CARGO"))
+    let target = work_dir.join("target");
+    let build_status = Command::new(env!("CARGO"))
         .args(["build", "--quiet", "--profile", "quick", "-p", "sim-tests", "--bin", "sim"])
         .env("CARGO_TARGET_DIR", &target)
         .env("RUSTFLAGS", "--cap-lints=allow")
-        .current_dir(tree)
+        .current_dir(workspace_copy)
         .status()?;
-    let caught = if built.success() {
+    let verdict = if build_status.success() {
         let Args { seeds, seconds, from, .. } = args;
         let output = Command::new(target.join("quick/sim"))
             .args(["--seeds", &seeds.to_string(), "--seconds", &seconds.to_string()])
             .args(["--from", &from.to_string(), "--failures", "1", "--out"])
-            .arg(work.join("plans"))
+            .arg(work_dir.join("plans"))
             .args(args.several_clusters.then_some("--several-clusters"))
             .output()?;
         let output = String::from_utf8_lossy(&output.stdout);
-        let run = output.split(" seeds from ").next().unwrap_or_default();
-        first_failure(&output, *from).ok_or_else(|| format!("not caught in {run} seeds"))
+        let seeds_run = output.split(" seeds from ").next().unwrap_or_default();
+        first_failure(&output, *from).ok_or_else(|| format!("not caught in {seeds_run} seeds"))
     } else {
         Err("does not build".to_owned())
     };
     if !apply(&["--reverse"])?.success() {
         return Err(io::Error::other("the patch cannot be reverted"));
     }
-    Ok(caught)
+    Ok(verdict)
 }
 
 /// Finds lines such as `seed 7: I6 is broken after 1.5 s`. Returns the rule that the lowest failing

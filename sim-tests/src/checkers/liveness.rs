@@ -1,8 +1,8 @@
 //! Checks that a cluster serves again after the faults, and continues to serve.
 //!
 //! When the faults end, the nodes of one quorum can reach each other again. One node outside that
-//! quorum may still campaign. Four conditions then have to become true in this order, each within
-//! its time limit ([`Bounds`]):
+//! quorum might still start elections. Four conditions then have to become true in this order, each
+//! within its time limit ([`Bounds`]):
 //!
 //! 1. The quorum follows one leader.
 //! 2. A write that began after the faults succeeds, and then a read.
@@ -21,14 +21,15 @@ use crate::plan::OpKind;
 /// How long each condition may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Until the whole quorum follows one leader.
-    pub leads: Duration,
-    /// Until a write and a read have succeeded. Some nodes of the quorum may need a snapshot first.
-    pub serves: Duration,
-    /// Until all open requests have ended and all nodes hold the same log.
-    pub settles: Duration,
+    /// The time limit until the whole quorum follows one leader.
+    pub elect_within: Duration,
+    /// The time limit until a write and a read have succeeded. Some nodes of the quorum may need a
+    /// snapshot first.
+    pub serve_within: Duration,
+    /// The time limit until all open requests have ended and all nodes hold the same log.
+    pub settle_within: Duration,
     /// How long the leader must then remain the leader.
-    pub stable: Duration,
+    pub stable_for: Duration,
 }
 
 /// Tracks which of the conditions a cluster has met since the faults ended.
@@ -55,16 +56,18 @@ pub struct ClusterStatus {
     /// Whether all nodes of the quorum follow one leader.
     pub has_leader: bool,
     /// Whether no request is open.
-    pub idle: bool,
+    pub is_idle: bool,
     /// Whether all nodes of the quorum hold and have applied the same log.
-    pub converged: bool,
+    pub has_converged: bool,
+    /// How many elections there have been so far.
     pub elections: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Not live yet, or not for long enough, and there is time left.
+    /// Not all conditions are met yet, but no time limit has passed.
     Waiting,
+    /// All four conditions were met in time.
     Live,
     /// A condition did not become true in time.
     NotLive(NotLive),
@@ -112,32 +115,34 @@ impl Liveness {
 
     /// Checks the conditions. `status` is the current state of the cluster.
     pub fn check(&mut self, now: Time, status: ClusterStatus) -> Progress {
-        let Bounds { leads, serves, settles, stable } = self.bounds;
+        let Bounds { elect_within, serve_within, settle_within, stable_for } = self.bounds;
         self.had_leader |= status.has_leader;
         if let Some(Settled { since, elections }) = self.settled {
             let new_elections = status.elections - elections;
             // A transfer of leadership that had already begun may cause one election.
             return if 1 < new_elections {
                 Progress::NotLive(NotLive::ReElected(new_elections, now.since(since)))
-            } else if since + stable <= now {
+            } else if since + stable_for <= now {
                 Progress::Live
             } else {
                 Progress::Waiting
             };
         }
-        if self.has_served() && status.has_leader && status.idle && status.converged {
+        if self.has_served() && status.has_leader && status.is_idle && status.has_converged {
             self.settled = Some(Settled { since: now, elections: status.elections });
         }
-        let passed = now.since(self.faults_ended);
+        let elapsed = now.since(self.faults_ended);
         let conditions = [
-            (!self.had_leader, leads, NotLive::NoLeader as fn(Duration) -> NotLive),
-            (!self.has_written, serves, NotLive::NoWrite),
-            (!self.has_read, serves, NotLive::NoRead),
-            (!status.idle, settles, NotLive::PendingRequests),
-            (!(status.converged && status.has_leader), settles, NotLive::Diverged),
+            (!self.had_leader, elect_within, NotLive::NoLeader as fn(Duration) -> NotLive),
+            (!self.has_written, serve_within, NotLive::NoWrite),
+            (!self.has_read, serve_within, NotLive::NoRead),
+            (!status.is_idle, settle_within, NotLive::PendingRequests),
+            (!(status.has_converged && status.has_leader), settle_within, NotLive::Diverged),
         ];
-        let late = conditions.into_iter().find(|(lacks, bound, _)| *lacks && *bound <= passed);
-        late.map_or(Progress::Waiting, |(_, bound, reason)| Progress::NotLive(reason(bound)))
+        let missed_condition =
+            conditions.into_iter().find(|(is_unmet, bound, _)| *is_unmet && *bound <= elapsed);
+        missed_condition
+            .map_or(Progress::Waiting, |(_, bound, reason)| Progress::NotLive(reason(bound)))
     }
 }
 
@@ -165,13 +170,13 @@ mod tests {
     use super::*;
 
     const BOUNDS: Bounds = Bounds {
-        leads: Duration::from_nanos(10),
-        serves: Duration::from_nanos(20),
-        settles: Duration::from_nanos(30),
-        stable: Duration::from_nanos(100),
+        elect_within: Duration::from_nanos(10),
+        serve_within: Duration::from_nanos(20),
+        settle_within: Duration::from_nanos(30),
+        stable_for: Duration::from_nanos(100),
     };
     const HEALTHY: ClusterStatus =
-        ClusterStatus { has_leader: true, idle: true, converged: true, elections: 7 };
+        ClusterStatus { has_leader: true, is_idle: true, has_converged: true, elections: 7 };
 
     fn after_faults() -> Liveness {
         Liveness::begin(Time(1_000), BOUNDS)
@@ -189,25 +194,33 @@ mod tests {
 
     #[test]
     fn each_condition_has_its_time_limit() {
-        let lacks = [
-            (ClusterStatus { has_leader: false, ..HEALTHY }, 10, NotLive::NoLeader(BOUNDS.leads)),
+        let cases = [
             (
-                ClusterStatus { idle: false, ..HEALTHY },
-                30,
-                NotLive::PendingRequests(BOUNDS.settles),
+                ClusterStatus { has_leader: false, ..HEALTHY },
+                10,
+                NotLive::NoLeader(BOUNDS.elect_within),
             ),
-            (ClusterStatus { converged: false, ..HEALTHY }, 30, NotLive::Diverged(BOUNDS.settles)),
+            (
+                ClusterStatus { is_idle: false, ..HEALTHY },
+                30,
+                NotLive::PendingRequests(BOUNDS.settle_within),
+            ),
+            (
+                ClusterStatus { has_converged: false, ..HEALTHY },
+                30,
+                NotLive::Diverged(BOUNDS.settle_within),
+            ),
         ];
-        for (status, bound, reason) in lacks {
+        for (status, bound, reason) in cases {
             let mut liveness = after_faults();
             (0..2).for_each(|_| liveness.record_probe_success());
             assert_eq!(liveness.check(Time(1_000 + bound - 1), status), Progress::Waiting);
             assert_eq!(liveness.check(Time(1_000 + bound), status), Progress::NotLive(reason));
         }
-        let mut silent = after_faults();
-        assert_eq!(silent.check(Time(1_019), HEALTHY), Progress::Waiting);
-        let reason = NotLive::NoWrite(BOUNDS.serves);
-        assert_eq!(silent.check(Time(1_020), HEALTHY), Progress::NotLive(reason));
+        let mut never_served = after_faults();
+        assert_eq!(never_served.check(Time(1_019), HEALTHY), Progress::Waiting);
+        let reason = NotLive::NoWrite(BOUNDS.serve_within);
+        assert_eq!(never_served.check(Time(1_020), HEALTHY), Progress::NotLive(reason));
         assert_eq!(reason.to_string(), "no new write has succeeded 20ns after the faults ended");
     }
 

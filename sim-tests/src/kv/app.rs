@@ -53,10 +53,10 @@ impl App for Kv {
             write!(value, "{}.", id.0).expect("a vector takes all bytes");
             // Large values of even size alternate between zeroes and letters, to test the storage
             // code: on a disk, a sector of zeroes looks as if it was never written.
-            let zeroes = op.size.is_multiple_of(2);
+            let has_zeroes = op.size.is_multiple_of(2);
             let len = value.len().max(op.size as usize);
             for kib in 0..len.div_ceil(1024) {
-                let filler = if zeroes && kib.is_multiple_of(2) { 0 } else { b'x' };
+                let filler = if has_zeroes && kib.is_multiple_of(2) { 0 } else { b'x' };
                 value.resize(len.min((kib + 1) * 1024), filler);
             }
             Bytes::from(value)
@@ -100,13 +100,14 @@ impl App for Kv {
                 Request::List { query, revision: None, level }
             }
             OpKind::Transaction => {
-                let seen = last.and_then(last_revision);
-                transaction(op, key, value(), format!("{}+", id.0).into(), seen).into_request()
+                let seen_revision = last.and_then(last_revision);
+                transaction(op, key, value(), format!("{}+", id.0).into(), seen_revision)
+                    .into_request()
             }
             OpKind::Lease => lease_request(op, value()),
         };
-        // A quarter of the sizes get a retry key. Divide by 8 first, because the lowest bits of the
-        // size already select the variant of the request.
+        // A quarter of the requests get a retry key, which makes it safe to repeat them. Divide by
+        // 8 first, because the lowest bits of the size already select the variant of the request.
         let is_repeatable = (op.size / 8).is_multiple_of(4);
         request.with_retry_key(is_repeatable.then(|| Bytes::from(id.to_string())))
     }
@@ -135,15 +136,15 @@ impl App for Kv {
             Reply::NoLease { id } => mix(11, *id),
             Reply::LeaseExists { id } => mix(12, *id),
             Reply::RetryKeyReused => 13,
-            Reply::TooManyAnswers => 14,
-            Reply::Forgotten => 15,
+            Reply::TooManyRetryKeys => 14,
+            Reply::AnswersForgotten => 15,
             Reply::Checkpoint => 16,
             Reply::NoRoomForLeases => 17,
         }
     }
 
-    /// Leaves out the contents of the history and of the saved answers, which are most of the
-    /// state.
+    /// Leaves out the contents of the store's history of changes and of the answers saved for
+    /// retries. They make up most of the state.
     fn partial_digest(state: &SharedStore) -> u64 {
         state.partial_digest()
     }
@@ -155,16 +156,18 @@ impl App for Kv {
         term: Term,
         applied: Index,
     ) -> Vec<Bytes> {
-        // Room for about 10 to 600 changes. A full history is compacted to half of that. `Upkeep`
-        // alone frees a sixteenth, which for so small a history is often a single change.
-        let full = 2_000 << (plan.seed % 7);
+        // The store's history has room for about 10 to 600 changes. When it exceeds that, `Upkeep`
+        // gets half the capacity as its limit. With the full capacity as its limit, `Upkeep` would
+        // free only a sixteenth, often a single change.
+        let history_capacity = 2_000 << (plan.seed % 7);
         let (_, history_bytes) = state.history_size();
-        let history_bytes_max = if full < history_bytes { full / 2 } else { full };
-        // How long slots may stay frozen. After the faults, this is enough to finish a move even on
-        // the slowest links.
-        let frozen_max = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
+        let history_bytes_max =
+            if history_capacity < history_bytes { history_capacity / 2 } else { history_capacity };
+        // How long slots (groups of keys) are allowed to refuse writes while they move. Once no
+        // more faults are injected, this is enough to finish a move even on the slowest links.
+        let freeze_timeout = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
         let answers_kept_for = answers_kept_for(plan);
-        let upkeep = Upkeep { history_bytes_max, answers_kept_for, frozen_max };
+        let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout };
         upkeep.due(state, || now, term, applied)
     }
 
@@ -254,9 +257,9 @@ fn digest_result(result: &OperationResult) -> u64 {
             let head = [*shape as u64, *count, next, *revision, *slots_digest];
             head.into_iter().chain(items).fold(4, mix)
         }
-        OperationResult::Expires { found } => mix(5, u64::from(*found)),
-        OperationResult::Transaction { succeeded, results } => {
-            mix(mix(6, u64::from(*succeeded)), u64::from(*results))
+        OperationResult::ExpirySet { found } => mix(5, u64::from(*found)),
+        OperationResult::Transaction { succeeded, result_count } => {
+            mix(mix(6, u64::from(*succeeded)), u64::from(*result_count))
         }
     }
 }
@@ -271,13 +274,13 @@ pub(super) fn answers_kept_for(plan: &Plan) -> Duration {
 }
 
 /// A transaction over `key` and its neighbour (k0 and k1 are neighbours, k2 and k3, and so on).
-/// `seen` is the last revision of the key that the client has seen.
+/// `seen_revision` is the last revision of the key that the client has seen.
 fn transaction(
     op: &ClientOp,
     key: Bytes,
     value: Bytes,
     other_value: Bytes,
-    seen: Option<u64>,
+    seen_revision: Option<u64>,
 ) -> Command {
     let other = key_name(op.key ^ 1);
     let read_both = vec![Operation::Get(key.clone()), Operation::Get(other.clone())];
@@ -291,7 +294,7 @@ fn transaction(
         }
         // Writes the key and deletes its neighbour, if the key is as the client has last seen it.
         2 | 3 => {
-            let test = match seen {
+            let test = match seen_revision {
                 Some(revision) => Test::Number(Field::ModRevision, Relation::Equal, revision),
                 None => Test::ABSENT,
             };
@@ -366,7 +369,7 @@ fn key_name(number: u16) -> Bytes {
     }
 }
 
-/// The revision at which the key was last modified according to this answer, if it says.
+/// The revision at which the key was last modified; `None` if this answer does not tell.
 fn last_revision(last: &KvResult) -> Option<u64> {
     match last.as_ref().ok()? {
         Answer::Got { record, .. } => record.as_ref().map(|record| record.mod_revision),
@@ -412,7 +415,7 @@ impl Call<Kv> for KvCall {
         let input = match input {
             CallInput::Begin => call::Input::Begin,
             CallInput::Proposed(outcome) => call::Input::Proposed(outcome),
-            CallInput::Barrier(result) => call::Input::Barrier(result),
+            CallInput::ReadBarrier(result) => call::Input::ReadBarrier(result),
             CallInput::WrongCluster => call::Input::WrongCluster,
             CallInput::Forwarded(answer) => call::Input::Forwarded(Forwarded::Answered(answer)),
             CallInput::NothingSent => call::Input::Forwarded(Forwarded::NothingSent),
@@ -433,11 +436,11 @@ impl Call<Kv> for KvCall {
         };
         match self.0.step(now, &view, input) {
             Step::Propose(command) => CallStep::Propose(command),
-            Step::Barrier => CallStep::Barrier,
+            Step::ReadBarrier => CallStep::ReadBarrier,
             Step::Read => CallStep::Read,
             Step::Forward { to, hops } => CallStep::Forward { to, hops },
             Step::ForwardToCluster { urls, hops, .. } => CallStep::ForwardToCluster { urls, hops },
-            Step::WaitForLeader { until } => CallStep::WaitForLeader { until },
+            Step::WaitToRetry { until } => CallStep::WaitForLeader { until },
             Step::Answer(answer) => CallStep::End(answer),
         }
     }
@@ -474,7 +477,7 @@ mod tests {
     /// If a transaction reads its key, deletes it and writes it again, `last_revision` returns the
     /// revision of the write, not the revision that was read.
     #[test]
-    fn the_last_revision_is_that_of_the_own_write() {
+    fn the_last_revision_after_a_transaction_is_that_of_its_write() {
         let record = Record {
             value: Bytes::new(),
             create_revision: 3,

@@ -4,9 +4,9 @@
 //! Operations on different keys do not depend on each other, so the keys are split into groups that
 //! no operation spans. Each group is searched separately (linearizability is compositional: Herlihy
 //! & Wing 1990). The search covers answered linearizable reads of a key, answered writes, and
-//! writes with an unknown outcome. Failed reads and refused writes do not matter. The rest is left
-//! to checker A (`white_box.rs`), which replays the log: leases, lists, transactions with lists,
-//! and reads that may be stale.
+//! writes with an unknown outcome. Failed reads and refused writes do not matter. Leases, lists,
+//! transactions with lists, and reads that allow stale data are left to checker A (`white_box.rs`),
+//! which replays the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,8 +47,8 @@ pub struct SearchInput {
 /// than `steps_max` steps is an error.
 ///
 /// The order in `try_first` is tried before others. `try_first` may be empty or wrong: it affects
-/// only the number of steps. Without it, a search can take too long if many writes have an unknown
-/// outcome.
+/// only the number of steps. If `try_first` is empty, a search can take too long if many writes
+/// have an unknown outcome.
 pub fn check(
     history: &History,
     try_first: &[OpId],
@@ -80,8 +80,8 @@ struct Group<'a> {
     keys: Vec<KeyId>,
     /// The name of one of the keys, for messages.
     name: Bytes,
-    operations: Vec<GroupMember<'a>>,
-    /// See [`StoreModel::keys_move`].
+    operations: Vec<GroupOperation<'a>>,
+    /// Whether the keys can move between clusters; see [`StoreModel::keys_move`].
     keys_move: bool,
 }
 
@@ -89,7 +89,7 @@ struct Group<'a> {
 type KeyId = usize;
 
 /// An operation that takes part in the search.
-struct GroupMember<'a> {
+struct GroupOperation<'a> {
     operation: &'a Operation,
     action: Action,
 }
@@ -126,7 +126,7 @@ fn groups(history: &History) -> Vec<Group<'_>> {
     let mut members = Vec::new();
     for operation in history.operations().iter().filter(takes_part) {
         let Some(action) = Action::of(&operation.request, &all_keys) else { continue };
-        members.push(GroupMember { operation, action });
+        members.push(GroupOperation { operation, action });
     }
     let numbers = group_numbers(all_keys.len(), members.iter().map(|it| it.action.keys()));
 
@@ -204,7 +204,7 @@ impl Action {
             | Request::Shard(_)
             | Request::Compact { .. } => return None,
         };
-        let compares = compares(condition).into_iter().map(|test| (key, test)).collect();
+        let compares = tests_of(condition).into_iter().map(|test| (key, test)).collect();
         Some(Action::Write { compares, then: vec![change], otherwise: Vec::new() })
     }
 
@@ -302,7 +302,7 @@ impl Group<'_> {
     /// operation id. Operations that have a position are tried in that order.
     fn search_input(&self, positions: &[Option<u64>]) -> Result<SearchInput, Inconsistency> {
         let read_values = ReadValues::of(self);
-        let call = |member: &GroupMember<'_>| {
+        let call = |member: &GroupOperation<'_>| {
             let (operation, op) = (member.operation, self.model_op(member, &read_values)?);
             let begin = operation.begin.order;
             let (end, hint) = match operation.answered() {
@@ -314,7 +314,7 @@ impl Group<'_> {
                 // ended.
                 None => match read_values.proving_read(member) {
                     Some(seen) => (Some(seen.end), seen.revision),
-                    None => (None, hint_without_end(&op)),
+                    None => (None, hint_for_unended_write(&op)),
                 },
             };
             let hint = positions.get(operation.id.0 as usize).copied().flatten().unwrap_or(hint);
@@ -327,10 +327,10 @@ impl Group<'_> {
 
     fn model_op(
         &self,
-        member: &GroupMember<'_>,
+        member: &GroupOperation<'_>,
         read_values: &ReadValues<'_>,
     ) -> Result<Op, Inconsistency> {
-        let GroupMember { operation, action } = member;
+        let GroupOperation { operation, action } = member;
         let answer = operation.answered().map(|(answer, _)| answer);
         let (compares, then, otherwise) = match action {
             Action::Get(key) => {
@@ -389,6 +389,7 @@ impl Group<'_> {
         })
     }
 
+    /// Turns a failed search into an error that lists the operations at which it got stuck.
     fn check_result(&self, result: &SearchResult) -> Result<(), Inconsistency> {
         let reason = match result.verdict {
             Verdict::Linearizable => return Ok(()),
@@ -402,7 +403,8 @@ impl Group<'_> {
             result.order.len(),
             self.operations.len(),
         );
-        let operations = result.stuck.iter().map(|&at| self.operations[at].operation.id).collect();
+        let operations =
+            result.next_candidates.iter().map(|&at| self.operations[at].operation.id).collect();
         Err(Inconsistency { checker: NAME, what, operations })
     }
 }
@@ -448,13 +450,13 @@ struct ReadValue {
     /// The earliest end of a read that returned the value.
     end: u64,
     /// How many writes put this value under this key.
-    writers: u32,
+    write_count: u32,
 }
 
 impl<'a> ReadValues<'a> {
     fn of(group: &'a Group<'_>) -> ReadValues<'a> {
         let mut read_values = ReadValues::default();
-        for GroupMember { operation, action } in &group.operations {
+        for GroupOperation { operation, action } in &group.operations {
             let answered = operation.answered().map(|(answer, _)| answer);
             match (action, answered, operation.end) {
                 (Action::Get(key), Some(Answer::Got { record: Some(record), .. }), Some(end)) => {
@@ -477,13 +479,13 @@ impl<'a> ReadValues<'a> {
                 _ => {}
             }
         }
-        for GroupMember { action, .. } in &group.operations {
+        for GroupOperation { action, .. } in &group.operations {
             let Action::Write { then, otherwise, .. } = action else { continue };
             for change in then.iter().chain(otherwise) {
                 if let Change::Put { key, value } = change
                     && let Some(seen) = read_values.seen.get_mut(&(*key, &value[..]))
                 {
-                    seen.writers += 1;
+                    seen.write_count += 1;
                 }
             }
         }
@@ -492,8 +494,8 @@ impl<'a> ReadValues<'a> {
 
     fn add(&mut self, key: KeyId, record: &'a Record, end: u64) {
         let number = Value(self.seen.len() as u32 + 1);
-        let now = ReadValue { number, revision: record.mod_revision, end, writers: 0 };
-        let seen = self.seen.entry((key, &record.value)).or_insert(now);
+        let first_read = ReadValue { number, revision: record.mod_revision, end, write_count: 0 };
+        let seen = self.seen.entry((key, &record.value)).or_insert(first_read);
         seen.end = seen.end.min(end);
     }
 
@@ -512,35 +514,35 @@ impl<'a> ReadValues<'a> {
 
     /// For an unanswered write: a read that proves that the write took effect, if there is one.
     /// Such a read returned a value that only this write wrote, and ended after the write began.
-    fn proving_read(&self, member: &GroupMember<'_>) -> Option<ReadValue> {
+    fn proving_read(&self, member: &GroupOperation<'_>) -> Option<ReadValue> {
         let Action::Write { then, otherwise, .. } = &member.action else { return None };
         if otherwise.iter().any(|change| matches!(change, Change::Put { .. })) {
             return None;
         }
-        let proof = |change: &Change| {
+        let read_of_put = |change: &Change| {
             let Change::Put { key, value } = change else { return None };
             let seen = *self.seen.get(&(*key, &value[..]))?;
-            (seen.writers == 1 && member.operation.begin.order < seen.end).then_some(seen)
+            (seen.write_count == 1 && member.operation.begin.order < seen.end).then_some(seen)
         };
-        then.iter().filter_map(proof).min_by_key(|seen| seen.end)
+        then.iter().filter_map(read_of_put).min_by_key(|seen| seen.end)
     }
 }
 
 /// The search priority (lowest first) of a write that never ended. Such writes are tried last.
 /// Among them, writes with strict conditions come first, because they fit into fewer positions.
-fn hint_without_end(op: &Op) -> u64 {
+fn hint_for_unended_write(op: &Op) -> u64 {
     let Op::Write { compares, .. } = op else {
         return u64::MAX;
     };
-    let of_test = |compare: &Compare| match compare.test {
+    let strictness = |compare: &Compare| match compare.test {
         Test::RevisionAmong(_) => 3,
         Test::Exists | Test::Absent => 2,
         Test::RevisionNotAmong(_) => 1,
     };
-    u64::MAX - compares.iter().map(of_test).max().unwrap_or(0)
+    u64::MAX - compares.iter().map(strictness).max().unwrap_or(0)
 }
 
-fn compares(condition: &Condition) -> Vec<Test> {
+fn tests_of(condition: &Condition) -> Vec<Test> {
     let if_match = condition.if_match.as_ref().map(|wanted| match wanted {
         RevisionMatch::Any => Test::Exists,
         RevisionMatch::Revisions(revisions) => Test::RevisionAmong(revisions.clone()),

@@ -12,32 +12,34 @@ pub fn is_linearizable<M: Model>(model: &M, calls: &[Call<M::Op>]) -> bool {
     can_be_completed(model, calls, &mut vec![false; calls.len()], &model.initial())
 }
 
-/// Whether the order built so far can be extended to include all calls that ended. `used` marks the
-/// calls already in the order, and `state` is the state after those calls.
+/// Whether the order built so far can be extended to include all calls that ended. `is_placed`
+/// marks the calls already in the order, and `state` is the state after those calls.
 fn can_be_completed<M: Model>(
     model: &M,
     calls: &[Call<M::Op>],
-    used: &mut Vec<bool>,
+    is_placed: &mut Vec<bool>,
     state: &M::State,
 ) -> bool {
-    let is_complete = (0..calls.len()).all(|at| used[at] || calls[at].end.is_none());
+    let is_complete = (0..calls.len()).all(|at| is_placed[at] || calls[at].end.is_none());
     if is_complete {
         return true;
     }
     for at in 0..calls.len() {
         let must_come_first = |other: usize| {
-            !used[other] && other != at && calls[other].end.is_some_and(|end| end < calls[at].begin)
+            !is_placed[other]
+                && other != at
+                && calls[other].end.is_some_and(|end| end < calls[at].begin)
         };
-        if used[at] || (0..calls.len()).any(must_come_first) {
+        if is_placed[at] || (0..calls.len()).any(must_come_first) {
             continue;
         }
         let mut next = Vec::new();
         model.step(state, &calls[at].op, &mut next);
-        used[at] = true;
-        if next.iter().any(|state| can_be_completed(model, calls, used, state)) {
+        is_placed[at] = true;
+        if next.iter().any(|state| can_be_completed(model, calls, is_placed, state)) {
             return true;
         }
-        used[at] = false;
+        is_placed[at] = false;
     }
     false
 }

@@ -25,8 +25,8 @@ pub struct History {
     answered: HighestAnswered,
     /// For each cluster: the index of its last command in `log`.
     last_logged: [Index; CLUSTERS_MAX as usize],
-    /// By retry key: the cluster that carried out the write. Only used if there are several
-    /// clusters.
+    /// For each retry key (the id that a client gives to all attempts of one write): the cluster
+    /// that carried out the write. Only used if there are several clusters.
     carried_out_in: BTreeMap<Bytes, Cluster>,
 }
 
@@ -66,8 +66,8 @@ pub enum Ending {
     Answered {
         answer: Answer,
         /// For a write, even if its condition failed: the index of its entry. For a read: the
-        /// applied index of the store that was read. The simulation records it; a real client does
-        /// not learn it.
+        /// applied index of the store that was read. Only the simulation knows this index; a real
+        /// client does not learn it.
         at: LogIndex,
     },
     /// The operation failed. For a write, `outcome` says whether the write may still take effect.
@@ -87,6 +87,7 @@ pub struct HighestAnswered {
 }
 
 impl HighestAnswered {
+    /// The highest index and the highest revision of this cluster.
     pub fn of(&self, cluster: Cluster) -> (Index, u64) {
         self.clusters[usize::from(cluster.0)]
     }
@@ -108,7 +109,7 @@ pub struct LoggedCommand {
     pub command: Bytes,
     /// When the first node applied it.
     pub applied: Timestamp,
-    /// The steps of slot moves that this command caused.
+    /// The steps that this command caused in moves of slots (groups of keys) between clusters.
     pub moves: Vec<MoveEvent>,
 }
 
@@ -157,8 +158,8 @@ impl History {
         other
     }
 
-    /// Records that a node applied the command at this index, if it is the first node to do so. The
-    /// invariants check that all others apply the same command. Returns whether it is the first.
+    /// Records the command if this is the first node to apply this index, and returns whether the
+    /// command was recorded. The invariants check that all other nodes apply the same command.
     pub fn record_applied(&mut self, now: Time, at: LogIndex, term: Term, command: &Bytes) -> bool {
         let last = &mut self.last_logged[usize::from(at.cluster.0)];
         if at.index <= *last {
@@ -215,7 +216,7 @@ impl Operation {
         }
     }
 
-    /// Whether this is an unanswered write that may have taken effect, or still may.
+    /// Whether this is an unanswered write that might have taken effect, or still might.
     pub fn may_take_effect(&self) -> bool {
         let is_unknown = match self.ending {
             Ending::Open => true,
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_has_the_newest_state_answered_before_it() {
+    fn an_operation_records_the_newest_state_in_earlier_answers() {
         let mut history = History::default();
         let early = history.begin(Time(1), 0, get(ReadLevel::Linearizable));
         let stale = history.begin(Time(1), 1, get(ReadLevel::Stale { max_stale: None }));

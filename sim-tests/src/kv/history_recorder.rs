@@ -1,5 +1,5 @@
-//! Records the history of a run of the key-value service, and runs the checkers on it when the run
-//! ends.
+//! Records the history (all requests, answers and applied commands) of a run of the key-value
+//! service, and runs the checkers on it when the run ends.
 
 use kv_service::request::Outcome;
 use raft_core::types::Time;
@@ -21,7 +21,8 @@ use crate::run::Checked;
 pub struct HistoryRecorder {
     history: History,
     watches: Watches,
-    /// Created when the first command is applied. Stays `None` if the plan has only one cluster.
+    /// Checks the moves of keys between clusters. Created when the first command is applied. Stays
+    /// `None` if the plan has only one cluster.
     moves: Option<MoveChecker>,
 }
 
@@ -95,6 +96,7 @@ impl Observer<Kv> for HistoryRecorder {
         Ok(())
     }
 
+    /// The rare situations that this run has reached, for the coverage report.
     fn marks(&self) -> Marks {
         let mut marks = self.moves.as_ref().map(|moves| moves.marks).unwrap_or_default();
         if self.watches.has_followed_key() {

@@ -10,7 +10,7 @@
 //! unknown: it may take effect at any time after it began, or never. Open calls can make a search
 //! very long, so the search takes these shortcuts:
 //!
-//! - An open call is never tried if it changes nothing.
+//! - An open call is never added to the order if it changes nothing.
 //! - Of several equal open calls, only the first is tried: they are interchangeable.
 //! - An order is abandoned if an earlier order reached the same state with the same ended calls and
 //!   a subset of the open calls. The earlier order had at least as many ways to continue.
@@ -42,8 +42,8 @@ pub trait Model {
     /// adds the states for all possible answers.
     fn step(&self, state: &Self::State, op: &Self::Op, next: &mut Vec<Self::State>);
 
-    /// Whether the operation changes nothing in any state. Its answer may still exclude some
-    /// states.
+    /// Whether the operation changes nothing in any state. Its answer can still be impossible in
+    /// some states.
     fn only_reads(&self, op: &Self::Op) -> bool;
 
     /// Whether the operation's recorded answer is impossible in this state and in all later ones.
@@ -74,7 +74,7 @@ pub struct SearchResult {
     /// The valid order, or the longest partial one.
     pub order: Vec<usize>,
     /// The ended calls whose begin and end times would allow them to follow the partial `order`.
-    pub stuck: Vec<usize>,
+    pub next_candidates: Vec<usize>,
     /// How many steps of the model the search took.
     pub steps: u64,
 }
@@ -83,7 +83,7 @@ pub struct SearchResult {
 pub enum Verdict {
     Linearizable,
     NotLinearizable,
-    /// The search reached its limit of steps. This counts as not linearizable.
+    /// The search reached its limit of steps without finding an order. This counts as a failure.
     StepLimit,
 }
 
@@ -96,25 +96,25 @@ struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Op>],
     /// The ended calls that are not in the order.
-    waiting: Waiting,
-    /// The open calls, from [`groups_of_equals`].
+    waiting: WaitingCalls,
+    /// The open calls, in groups of equal calls; see [`groups_of_equals`].
     groups: Vec<Vec<usize>>,
     /// For each group: the hints of its calls, sorted. The calls of a group are interchangeable, so
     /// a hint need not stay with its call.
     group_hints: Vec<Vec<u64>>,
     /// How many calls of each group are in the order.
-    used: Vec<u32>,
+    used_by_group: Vec<u32>,
     /// The positions of the order. All are filled except the last.
     positions: Vec<Position<M::State>>,
     /// A hash of the set of ended calls in the order.
     set_hash: u128,
-    /// The visited pairs of (`set_hash`, state), with the values of `used` at each visit.
+    /// The visited pairs of (`set_hash`, state), with the values of `used_by_group` at each visit.
     visited: BTreeMap<(u128, M::State), Vec<Vec<u32>>>,
     steps: u64,
     /// The longest order that could not be continued.
-    longest: Vec<usize>,
-    /// The ended calls whose begin and end times would allow them to follow `longest`.
-    stuck: Vec<usize>,
+    longest_order: Vec<usize>,
+    /// The ended calls whose begin and end times would allow them to follow `longest_order`.
+    next_candidates: Vec<usize>,
 }
 
 /// A position in the order.
@@ -124,7 +124,7 @@ struct Position<S> {
     /// The calls that are still to be tried here, the most promising one last.
     candidates: Vec<Candidate>,
     /// The current call.
-    trying: Option<Candidate>,
+    current_call: Option<Candidate>,
     /// The states after the current call that are still to be tried.
     next: Vec<S>,
 }
@@ -148,16 +148,16 @@ impl<'a, M: Model> Search<'a, M> {
         let mut search = Search {
             model,
             calls,
-            waiting: Waiting::new(calls),
-            used: vec![0; groups.len()],
+            waiting: WaitingCalls::new(calls),
+            used_by_group: vec![0; groups.len()],
             group_hints: groups.iter().map(sorted_hints).collect(),
             groups,
             positions: Vec::new(),
             set_hash: 0,
             visited: BTreeMap::new(),
             steps: 0,
-            longest: Vec::new(),
-            stuck: Vec::new(),
+            longest_order: Vec::new(),
+            next_candidates: Vec::new(),
         };
         search.push_position(model.initial());
         search
@@ -166,10 +166,10 @@ impl<'a, M: Model> Search<'a, M> {
     fn run(mut self, steps_max: u64) -> SearchResult {
         let verdict = self.find_order(steps_max);
         if verdict == Verdict::Linearizable {
-            (self.longest, self.stuck) = (self.order(), Vec::new());
+            (self.longest_order, self.next_candidates) = (self.order(), Vec::new());
         }
-        let Search { longest: order, stuck, steps, .. } = self;
-        SearchResult { verdict, order, stuck, steps }
+        let Search { longest_order: order, next_candidates, steps, .. } = self;
+        SearchResult { verdict, order, next_candidates, steps }
     }
 
     fn find_order(&mut self, steps_max: u64) -> Verdict {
@@ -197,14 +197,14 @@ impl<'a, M: Model> Search<'a, M> {
     fn push_position(&mut self, state: M::State) {
         let hint = |it: &Candidate| {
             std::cmp::Reverse(match it.group {
-                Some(group) => self.group_hints[group][self.used[group] as usize],
+                Some(group) => self.group_hints[group][self.used_by_group[group] as usize],
                 None => self.calls[it.call].hint,
             })
         };
         let mut candidates = Vec::new();
         let first_end = self.waiting.first_end();
         for (group, calls) in self.groups.iter().enumerate().rev() {
-            if let Some(&call) = calls.get(self.used[group] as usize)
+            if let Some(&call) = calls.get(self.used_by_group[group] as usize)
                 && first_end.is_some_and(|end| self.calls[call].begin <= end)
             {
                 candidates.push(Candidate { call, group: Some(group) });
@@ -216,7 +216,7 @@ impl<'a, M: Model> Search<'a, M> {
         if self.waiting.possible_next().any(is_too_late) {
             candidates.clear();
         }
-        self.positions.push(Position { state, candidates, trying: None, next: Vec::new() });
+        self.positions.push(Position { state, candidates, current_call: None, next: Vec::new() });
     }
 
     /// Fills the last position with a call that leads to a (set of calls, state) pair not yet
@@ -224,24 +224,26 @@ impl<'a, M: Model> Search<'a, M> {
     fn fill_position(&mut self) -> Option<M::State> {
         let position = self.positions.last_mut().expect("there is a position to fill");
         loop {
-            if let (Some(candidate), Some(next)) = (position.trying, position.next.pop()) {
-                let set = match candidate.group {
+            if let (Some(candidate), Some(next)) = (position.current_call, position.next.pop()) {
+                let new_set_hash = match candidate.group {
                     Some(group) => {
-                        self.used[group] += 1;
+                        self.used_by_group[group] += 1;
                         self.set_hash
                     }
                     None => self.set_hash ^ hash_of(candidate.call),
                 };
-                let visits = self.visited.entry((set, next.clone())).or_default();
-                let is_subset = |used: &Vec<u32>| used.iter().zip(&self.used).all(|(a, b)| a <= b);
+                let visits = self.visited.entry((new_set_hash, next.clone())).or_default();
+                let is_subset = |earlier: &Vec<u32>| {
+                    earlier.iter().zip(&self.used_by_group).all(|(a, b)| a <= b)
+                };
                 if visits.iter().any(is_subset) {
                     if let Some(group) = candidate.group {
-                        self.used[group] -= 1;
+                        self.used_by_group[group] -= 1;
                     }
                     continue;
                 }
-                visits.push(self.used.clone());
-                self.set_hash = set;
+                visits.push(self.used_by_group.clone());
+                self.set_hash = new_set_hash;
                 if candidate.group.is_none() {
                     self.waiting.remove(candidate.call);
                 }
@@ -251,7 +253,7 @@ impl<'a, M: Model> Search<'a, M> {
             let op = &self.calls[candidate.call].op;
             self.steps += 1;
             self.model.step(&position.state, op, &mut position.next);
-            position.trying = Some(candidate);
+            position.current_call = Some(candidate);
             if candidate.group.is_some() {
                 // A call without an answer that changes nothing does not help to explain other
                 // answers.
@@ -267,9 +269,9 @@ impl<'a, M: Model> Search<'a, M> {
     /// Removes the last call from the order.
     fn backtrack(&mut self) {
         let position = self.positions.last().expect("the order is not empty");
-        let candidate = position.trying.expect("all positions but the last are filled");
+        let candidate = position.current_call.expect("all positions but the last are filled");
         match candidate.group {
-            Some(group) => self.used[group] -= 1,
+            Some(group) => self.used_by_group[group] -= 1,
             None => {
                 self.set_hash ^= hash_of(candidate.call);
                 self.waiting.put_back(candidate.call);
@@ -279,25 +281,25 @@ impl<'a, M: Model> Search<'a, M> {
 
     fn order(&self) -> Vec<usize> {
         let filled = &self.positions[..self.positions.len() - 1];
-        filled.iter().filter_map(|position| position.trying).map(|it| it.call).collect()
+        filled.iter().filter_map(|position| position.current_call).map(|it| it.call).collect()
     }
 
     fn remember_if_longest(&mut self) {
-        if self.longest.len() < self.positions.len() - 1 || self.stuck.is_empty() {
-            self.longest = self.order();
-            self.stuck = self.waiting.possible_next().collect();
+        if self.longest_order.len() < self.positions.len() - 1 || self.next_candidates.is_empty() {
+            self.longest_order = self.order();
+            self.next_candidates = self.waiting.possible_next().collect();
         }
     }
 }
 
 /// The ended calls that are not in the order yet, as a list of start and end events sorted by time.
-/// This is a doubly linked list, so a call can be removed and put back in constant time. Calls are
-/// put back in reverse order.
-struct Waiting {
+/// This is a doubly linked list, so a call can be removed and put back in constant time. Calls must
+/// be put back in the reverse order of their removal.
+struct WaitingCalls {
     /// Sorted by time. The first element is a sentinel that closes the ring.
     events: Vec<Event>,
     /// The indexes of the start and end events of each call.
-    of_call: Vec<(usize, usize)>,
+    events_of_call: Vec<(usize, usize)>,
 }
 
 #[derive(Clone, Copy)]
@@ -311,8 +313,8 @@ struct Event {
 
 const SENTINEL: usize = 0;
 
-impl Waiting {
-    fn new<Op>(calls: &[Call<Op>]) -> Waiting {
+impl WaitingCalls {
+    fn new<Op>(calls: &[Call<Op>]) -> WaitingCalls {
         let event =
             |time, call, is_end| Event { time, call, is_end, before: SENTINEL, after: SENTINEL };
         let mut events = vec![event(0, usize::MAX, false)];
@@ -326,18 +328,18 @@ impl Waiting {
         // At equal times, starts sort before ends, so that the calls count as overlapping.
         events[1..].sort_by_key(|it| (it.time, it.is_end));
 
-        let mut of_call = vec![(SENTINEL, SENTINEL); calls.len()];
+        let mut events_of_call = vec![(SENTINEL, SENTINEL); calls.len()];
         let count = events.len();
         for (at, event) in events.iter_mut().enumerate() {
             event.before = (at + count - 1) % count;
             event.after = (at + 1) % count;
             match (at, event.is_end) {
                 (SENTINEL, _) => {}
-                (_, false) => of_call[event.call].0 = at,
-                (_, true) => of_call[event.call].1 = at,
+                (_, false) => events_of_call[event.call].0 = at,
+                (_, true) => events_of_call[event.call].1 = at,
             }
         }
-        Waiting { events, of_call }
+        WaitingCalls { events, events_of_call }
     }
 
     fn is_empty(&self) -> bool {
@@ -360,7 +362,7 @@ impl Waiting {
     }
 
     fn remove(&mut self, call: usize) {
-        let (begin, end) = self.of_call[call];
+        let (begin, end) = self.events_of_call[call];
         for at in [begin, end] {
             let Event { before, after, .. } = self.events[at];
             self.events[before].after = after;
@@ -369,7 +371,7 @@ impl Waiting {
     }
 
     fn put_back(&mut self, call: usize) {
-        let (begin, end) = self.of_call[call];
+        let (begin, end) = self.events_of_call[call];
         for at in [end, begin] {
             let Event { before, after, .. } = self.events[at];
             self.events[before].after = at;

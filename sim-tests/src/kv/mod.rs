@@ -13,12 +13,13 @@
 //!
 //! The module `watches` runs a few watches during the run, and checks against the log that they
 //! return every change once and in order (rule I24). If there are several clusters, `tasks` moves
-//! slots between them, and [`moves`] checks each step of these moves during the run (rule I18).
+//! slots (groups of keys) between them, and [`moves`] checks each step of these moves during the
+//! run (rule I18).
 //!
 //! A and B share no code except the history, so that a mistake in one of them is noticed. B starts
-//! with the order that A found. That makes its search short, but B accepts only an order that
+//! with the order that A found. That makes B's search short, but B accepts only an order that
 //! explains every answer. B checks neither lists nor stale reads. The checkers use the store's code
-//! to decode commands, but not to execute them. They read no clock.
+//! to decode commands, but not to execute them. The checkers read no clock.
 #![expect(missing_docs, reason = "apart from `Kv`, this is public only for the tests of the crate")]
 
 mod app;

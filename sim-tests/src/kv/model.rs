@@ -1,13 +1,13 @@
-//! How a few keys of the store behave if operations are executed one after the other. The search of
-//! the black-box checker compares answers with this model. It shares no code with the store.
+//! A sequential model of a few keys of the store. The black-box checker compares the clients'
+//! answers with it. It shares no code with the store.
 //!
 //! Each key is absent, or has a value, a version, and the revisions at which it was created and
 //! last modified. A revision counts the changes of the *whole* store, but the model has only a few
-//! of its keys, so it often knows only bounds of a revision (`RevisionRange`). The bounds follow
-//! from these rules:
+//! of the keys. So the model often knows only bounds of a revision (`RevisionRange`). The bounds
+//! follow from these rules:
 //!
 //! - The store's revision never goes back.
-//! - A change gives the store a higher revision than all earlier answers.
+//! - A change gets a higher revision than any revision in earlier answers.
 //! - The revision of an unanswered write is unknown until a read returns it.
 //!
 //! Revisions are compared because values alone do not show every stale read: the same value may
@@ -23,14 +23,14 @@ use super::linearizability::Model;
 #[derive(Clone, Copy, Debug)]
 pub struct StoreModel {
     pub key_count: usize,
-    /// Whether the keys may move between several clusters.
+    /// Whether the keys can move between several clusters.
     pub keys_move: bool,
 }
 
 /// Everything that is known about the keys between two operations.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct State {
-    cells: Vec<Cell>,
+    key_states: Vec<KeyState>,
     /// The store's revision is at least this.
     revision_min: u64,
     /// For each key, a lower bound for the revision of the store that holds it. Used only if keys
@@ -40,7 +40,7 @@ pub struct State {
 
 /// The state of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Cell {
+enum KeyState {
     Absent,
     /// If `version` is 1, `created` and `modified` are the same revision.
     Present {
@@ -129,6 +129,7 @@ pub enum Reply {
     Succeeded {
         /// The store's revision after the write.
         revision: u64,
+        /// The result of each step that was carried out.
         done: Vec<OperationResult>,
     },
     /// A condition did not hold.
@@ -138,6 +139,7 @@ pub enum Reply {
         current: Option<Option<u64>>,
         /// The store's revision after the write.
         revision: u64,
+        /// The result of each step that was carried out.
         done: Vec<OperationResult>,
     },
     /// There was no answer, so the outcome of the write is unknown.
@@ -169,7 +171,11 @@ impl Model for StoreModel {
 
     fn initial(&self) -> State {
         let revision_min_by_key = vec![0; if self.keys_move { self.key_count } else { 0 }];
-        State { cells: vec![Cell::Absent; self.key_count], revision_min: 0, revision_min_by_key }
+        State {
+            key_states: vec![KeyState::Absent; self.key_count],
+            revision_min: 0,
+            revision_min_by_key,
+        }
     }
 
     fn step(&self, state: &State, op: &Op, next: &mut Vec<State>) {
@@ -185,7 +191,7 @@ impl Model for StoreModel {
                 match keys.contains(&key) {
                     true => after.revision_min_by_key[key] = revision_min,
                     // The answer says nothing about the revisions of the other keys.
-                    false => after.cells[key] = state.cells[key],
+                    false => after.key_states[key] = state.key_states[key],
                 }
             }
         }
@@ -218,7 +224,7 @@ impl Model for StoreModel {
 }
 
 impl Op {
-    /// The keys that the operation names, in any of its branches.
+    /// The keys that the operation names, in its conditions or in either branch.
     fn keys(&self) -> Vec<usize> {
         let (compares, then, otherwise) = match self {
             Op::Get { key, .. } => return vec![*key],
@@ -270,7 +276,7 @@ fn step_in_one_store(state: &State, op: &Op, next: &mut Vec<State>) {
 /// The state after a read, if the read can have returned this record.
 fn get(state: &State, key: usize, saw: Option<ReadRecord>, revision: u64) -> Option<State> {
     let mut next = state.clone();
-    let is_possible = next.note_revision(revision) && next.cells[key].narrow_to_record(saw);
+    let is_possible = next.note_revision(revision) && next.key_states[key].narrow_to_record(saw);
     is_possible.then_some(next)
 }
 
@@ -282,7 +288,7 @@ fn are_reads(steps: &[Step]) -> bool {
 fn states_where_all_hold(state: &State, compares: &[Compare]) -> Vec<State> {
     let mut states = vec![state.clone()];
     for compare in compares {
-        states = states.iter().flat_map(|it| assume(it, compare, true)).collect();
+        states = states.iter().flat_map(|it| states_where_compare_is(it, compare, true)).collect();
     }
     states
 }
@@ -298,14 +304,14 @@ fn states_where_one_fails(
     let mut states = Vec::new();
     for (at, compare) in compares.iter().enumerate() {
         for mut before in states_where_all_hold(state, &compares[..at]) {
-            let cell = &mut before.cells[compare.key];
+            let key_state = &mut before.key_states[compare.key];
             let is_possible = match current {
                 None => true,
-                Some(None) => *cell == Cell::Absent,
-                Some(Some(revision)) => cell.narrow_modified(revision),
+                Some(None) => *key_state == KeyState::Absent,
+                Some(Some(revision)) => key_state.narrow_modified(revision),
             };
             if is_possible {
-                states.extend(assume(&before, compare, false));
+                states.extend(states_where_compare_is(&before, compare, false));
             }
         }
     }
@@ -313,15 +319,15 @@ fn states_where_one_fails(
 }
 
 /// Narrows `state` to the states in which the result of `compare` is `holds`.
-fn assume(state: &State, compare: &Compare, holds: bool) -> Vec<State> {
-    let cell = state.cells[compare.key];
+fn states_where_compare_is(state: &State, compare: &Compare, holds: bool) -> Vec<State> {
+    let key_state = state.key_states[compare.key];
     let (revisions, revision_is_listed) = match &compare.test {
-        Test::Exists => return keep_if(state, (cell != Cell::Absent) == holds),
-        Test::Absent => return keep_if(state, (cell == Cell::Absent) == holds),
+        Test::Exists => return keep_if(state, (key_state != KeyState::Absent) == holds),
+        Test::Absent => return keep_if(state, (key_state == KeyState::Absent) == holds),
         Test::RevisionAmong(revisions) => (revisions, holds),
         Test::RevisionNotAmong(revisions) => (revisions, !holds),
     };
-    let Cell::Present { modified, .. } = cell else {
+    let KeyState::Present { modified, .. } = key_state else {
         return keep_if(state, !revision_is_listed);
     };
     if !revision_is_listed {
@@ -330,7 +336,8 @@ fn assume(state: &State, compare: &Compare, holds: bool) -> Vec<State> {
     let mut states: Vec<State> = Vec::new();
     for &revision in revisions {
         let mut narrowed = state.clone();
-        if narrowed.cells[compare.key].narrow_modified(revision) && !states.contains(&narrowed) {
+        if narrowed.key_states[compare.key].narrow_modified(revision) && !states.contains(&narrowed)
+        {
             states.push(narrowed);
         }
     }
@@ -354,7 +361,7 @@ fn apply_steps(
     }
     let changes_something = steps.iter().any(|step| match step {
         Step::Put { .. } => true,
-        Step::Delete(keys) => keys.iter().any(|key| state.cells[*key] != Cell::Absent),
+        Step::Delete(keys) => keys.iter().any(|key| state.key_states[*key] != KeyState::Absent),
         Step::Get(_) => false,
     });
     // If nothing changes, `new_revision` is not used.
@@ -405,8 +412,8 @@ impl State {
             return false;
         }
         self.revision_min = revision;
-        for cell in &mut self.cells {
-            if let Cell::Present { created, modified, .. } = cell {
+        for key_state in &mut self.key_states {
+            if let KeyState::Present { created, modified, .. } = key_state {
                 created.max = created.max.min(revision);
                 modified.max = modified.max.min(revision);
             }
@@ -424,22 +431,23 @@ impl State {
     ) -> bool {
         let result = match step {
             Step::Put { key, value } => {
-                let (created, version) = match self.cells[*key] {
-                    Cell::Absent => (revision, 1),
-                    Cell::Present { created, version, .. } => (created, version + 1),
+                let (created, version) = match self.key_states[*key] {
+                    KeyState::Absent => (revision, 1),
+                    KeyState::Present { created, version, .. } => (created, version + 1),
                 };
-                self.cells[*key] =
-                    Cell::Present { value: *value, created, modified: revision, version };
+                self.key_states[*key] =
+                    KeyState::Present { value: *value, created, modified: revision, version };
                 OperationResult::Put { created: version == 1, version }
             }
             Step::Delete(keys) => {
-                let existing = keys.iter().filter(|key| self.cells[**key] != Cell::Absent).count();
-                keys.iter().for_each(|key| self.cells[*key] = Cell::Absent);
+                let existing =
+                    keys.iter().filter(|key| self.key_states[**key] != KeyState::Absent).count();
+                keys.iter().for_each(|key| self.key_states[*key] = KeyState::Absent);
                 OperationResult::Deleted(existing as u64)
             }
             Step::Get(key) => {
                 return match expected {
-                    Some(OperationResult::Got(saw)) => self.cells[*key].narrow_to_record(*saw),
+                    Some(OperationResult::Got(saw)) => self.key_states[*key].narrow_to_record(*saw),
                     Some(_) => false,
                     None => true,
                 };
@@ -449,12 +457,12 @@ impl State {
     }
 }
 
-impl Cell {
+impl KeyState {
     /// Narrows the bounds after a read. Returns false if the read cannot have returned `saw`.
     fn narrow_to_record(&mut self, saw: Option<ReadRecord>) -> bool {
         match (&*self, saw) {
-            (Cell::Absent, None) => true,
-            (Cell::Present { value, version, .. }, Some(saw)) => {
+            (KeyState::Absent, None) => true,
+            (KeyState::Present { value, version, .. }, Some(saw)) => {
                 (*value, *version) == (saw.value, saw.version)
                     && self.narrow_modified(saw.modified)
                     && self.narrow_created(saw.created)
@@ -467,8 +475,8 @@ impl Cell {
     /// false if that is impossible.
     fn narrow_modified(&mut self, revision: u64) -> bool {
         match self {
-            Cell::Absent => false,
-            Cell::Present { created, modified, version, .. } => {
+            KeyState::Absent => false,
+            KeyState::Present { created, modified, version, .. } => {
                 modified.narrow_to(revision) && (*version != 1 || created.narrow_to(revision))
             }
         }
@@ -478,8 +486,8 @@ impl Cell {
     /// if that is impossible.
     fn narrow_created(&mut self, revision: u64) -> bool {
         match self {
-            Cell::Absent => false,
-            Cell::Present { created, modified, version, .. } => {
+            KeyState::Absent => false,
+            KeyState::Present { created, modified, version, .. } => {
                 created.narrow_to(revision) && (*version != 1 || modified.narrow_to(revision))
             }
         }
@@ -573,15 +581,16 @@ mod tests {
             put(Reply::UnansweredButApplied { revision: 3 }),
             get(2, 2, 1, 3)
         ]));
-        assert!(!are_possible(&[
-            get(1, 1, 1, 1),
-            put(Reply::UnansweredButApplied { revision: 3 })
-        ]));
+        let after_read_at = |revision| {
+            let absent = Op::Get { key: 0, saw: None, revision };
+            are_possible(&[absent, put(Reply::UnansweredButApplied { revision: 3 })])
+        };
+        assert!(after_read_at(2) && !after_read_at(3));
         let compares = vec![Compare { key: 0, test: Test::Exists }];
         let reply = Reply::UnansweredButApplied { revision: 3 };
         let then = vec![Step::Put { key: 0, value: Value(1) }];
-        let on_nothing = Op::Write { compares, then, otherwise: vec![], reply };
-        assert!(!are_possible(&[on_nothing]), "its condition did not hold");
+        let put_if_exists = Op::Write { compares, then, otherwise: vec![], reply };
+        assert!(!are_possible(&[put_if_exists]), "its condition did not hold");
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(super) fn cluster_of(id: &MemberId) -> Cluster {
 /// slot. `None` stands for a range that may span several slots.
 pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
     match command {
-        LogCommand::Once { command, .. } => routing_keys(command),
+        LogCommand::WithRetryKey { command, .. } => routing_keys(command),
         LogCommand::Transaction(command, _) => {
             let ranges = command.key_ranges();
             ranges.iter().map(|range| routing_key(range).map(Bytes::copy_from_slice)).collect()
@@ -57,10 +57,12 @@ pub(super) fn unserved_key_count(store: &Store) -> u64 {
 }
 
 /// The cluster that has `role` in a move at `step`; `None` if the store shows no such move. If the
-/// store no longer knows the other side of the move, any other member stands in for it.
+/// store no longer knows the other side of the move, the result is whichever cluster the store
+/// lists as the slot's owner.
 pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> Option<Cluster> {
     let ownership: &Ownership = store.ownership()?;
     let (me, map) = (ownership.cluster(), ownership.shard_map());
+    // Each of these closures returns the source and the destination of a matching move.
     let import = |is_at: &dyn Fn(&Import) -> bool| {
         ownership.import().filter(|it| is_at(it)).map(|it| (it.id.from.clone(), me.clone()))
     };
@@ -68,7 +70,7 @@ pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> 
         let (id, _) = ownership.open_exports().find(|(_, export)| export.state == state)?;
         Some((id.from, id.to))
     };
-    let gone = |state| {
+    let given_away = |state| {
         let slot = map.slots().all().find(|slot| ownership.slot_state(*slot) == state)?;
         Some((me.clone(), ownership.owner(slot).0.id.clone()))
     };
@@ -79,11 +81,11 @@ pub(super) fn cluster_in_move(store: &Store, step: MoveStep, role: MoveRole) -> 
         MoveStep::Copying => import(&|import| has_data && !import.is_ready()),
         MoveStep::Frozen => export(ExportState::Frozen),
         MoveStep::Ready => import(&Import::is_ready),
-        MoveStep::Released => gone(SlotState::Released),
+        MoveStep::Released => given_away(SlotState::Released),
         MoveStep::Activated => {
-            Some((map.owner(ownership.gained_slots().first()?.0)?.id.clone(), me.clone()))
+            Some((map.owner(ownership.unpublished_own_slots().first()?.0)?.id.clone(), me.clone()))
         }
-        MoveStep::Dropping => gone(SlotState::Dropping),
+        MoveStep::Dropping => given_away(SlotState::Dropping),
     }?;
     Some(cluster_of(match role {
         MoveRole::Source => &source,
@@ -109,7 +111,8 @@ pub(super) fn check_moves_ended(stores: &[Store]) -> Result<(), String> {
             let is_settled = match ownership.slot_state(slot) {
                 SlotState::Serving => target == me && map.owner(slot) == map.target(slot),
                 SlotState::Elsewhere => target != me,
-                // A cluster that was removed drops nothing. It must have no keys, though.
+                // A cluster that was removed from the map never finishes dropping, so this state is
+                // accepted for it. The check below ensures that it has no keys.
                 SlotState::Dropping => !ownership.is_member(),
                 _ => false,
             };

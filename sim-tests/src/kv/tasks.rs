@@ -79,8 +79,8 @@ impl Task<Kv> for Importing {
     }
 }
 
-/// Asks the other members for their reports, and proposes a new shard map if the reports call for
-/// one.
+/// Asks the other clusters for their reports (their shard map and the state of their moves), and
+/// proposes a new shard map if the reports require one.
 struct Gossip {
     store: SharedStore,
     /// The members that this round has not asked yet; `None` after the round.
@@ -91,7 +91,7 @@ struct Gossip {
 impl Task<Kv> for Gossip {
     fn step(&mut self, _now: Time, input: TaskInput<Kv>) -> TaskStep<Kv> {
         let Some(ownership) = self.store.ownership() else { return TaskStep::Wait(GOSSIP_PAUSE) };
-        self.reports.extend(report_in(input));
+        self.reports.extend(extract_report(input));
         let Some(to_ask) = &mut self.to_ask else {
             self.to_ask = Some(ownership.others().map(|other| cluster_of(&other.id)).collect());
             return TaskStep::Wait(GOSSIP_PAUSE);
@@ -108,8 +108,9 @@ impl Task<Kv> for Gossip {
     }
 }
 
-/// Fetches the map of the coordinator, changes it, and sends it back. The new map has the next
-/// epoch, so the coordinator refuses it if its map has changed in the meantime.
+/// Fetches the shard map from the coordinator (the cluster that orders all map changes), changes
+/// the map, and sends it back. The new map has the next epoch (version), so the coordinator refuses
+/// it if another change came first.
 struct Operator {
     intent: Intent,
     clusters: u8,
@@ -141,7 +142,7 @@ enum Stage {
 
 impl Task<Kv> for Operator {
     fn step(&mut self, _now: Time, input: TaskInput<Kv>) -> TaskStep<Kv> {
-        let again = TaskStep::Wait(ATTEMPT_PAUSE);
+        let retry_later = TaskStep::Wait(ATTEMPT_PAUSE);
         match std::mem::replace(&mut self.stage, Stage::Waiting) {
             Stage::Waiting if self.attempts == ATTEMPTS_MAX => TaskStep::End,
             Stage::Waiting => {
@@ -149,29 +150,30 @@ impl Task<Kv> for Operator {
                 ask_for_report(self.coordinator, Epoch(0))
             }
             Stage::Fetching => {
-                let map = report_in(input).and_then(|report| report.shard_map());
+                let map = extract_report(input).and_then(|report| report.shard_map());
                 let asked = self.coordinator;
                 self.coordinator = match &map {
                     Some(map) => cluster_of(&map.coordinator().id),
                     None => Cluster((asked.0 + 1) % self.clusters),
                 };
-                map.filter(|_| self.coordinator == asked).map_or(again, |map| self.change_map(map))
+                map.filter(|_| self.coordinator == asked)
+                    .map_or(retry_later, |map| self.change_map(map))
             }
-            // The map alone does not show that a cluster is empty: it may have received slots that
-            // the map does not show yet. So check its report too. Once the cluster has the map of
-            // `epoch`, it begins no more imports.
+            // The map alone does not show that a cluster is empty: the cluster may have received
+            // slots that the map does not show yet. So check the cluster's report too. Once the
+            // cluster has the map of `epoch`, it begins no more imports.
             Stage::Removing(map, epoch) => {
                 let is_empty = |it: &Report| {
                     (it.epoch, it.slots_serving, it.keys) == (epoch, 0, 0) && it.import.is_none()
                 };
-                if report_in(input).as_ref().is_some_and(is_empty) {
+                if extract_report(input).as_ref().is_some_and(is_empty) {
                     self.send_map(&map)
                 } else {
-                    again
+                    retry_later
                 }
             }
             Stage::Setting if matches!(input, TaskInput::Answered(Ok(_))) => TaskStep::End,
-            Stage::Setting => again,
+            Stage::Setting => retry_later,
         }
     }
 }
@@ -182,7 +184,7 @@ impl Operator {
         match &self.intent {
             Intent::Plan(change) => match map.plan(change.clone()) {
                 Ok(plan) => map.start_plan(&plan).expect("the plan was made for this map"),
-                Err(PlanError::StillOwns { .. }) => return TaskStep::Wait(ATTEMPT_PAUSE),
+                Err(PlanError::StillOwnsSlots { .. }) => return TaskStep::Wait(ATTEMPT_PAUSE),
                 Err(_) => return TaskStep::End,
             },
             Intent::Cancel => map.cancel_moves(),
@@ -212,7 +214,7 @@ fn ask_for_report(cluster: Cluster, known: Epoch) -> TaskStep<Kv> {
     TaskStep::Ask(cluster, ShardRequest::Report { known }.into())
 }
 
-fn report_in(input: TaskInput<Kv>) -> Option<Report> {
+fn extract_report(input: TaskInput<Kv>) -> Option<Report> {
     match input {
         TaskInput::Answered(Ok(Answer::Shard(ShardAnswer::Report(report)))) => report.map(|it| *it),
         _ => None,

@@ -2,7 +2,7 @@
 //!
 //! Each value in the answer to a read, list or transaction must come from a put to that key. The
 //! put must have begun before the read ended, and must not have been refused. This also holds for
-//! reads that may be stale. The order of operations is not checked here.
+//! reads that are allowed to be stale. The order of operations is not checked here.
 
 use bytes::Bytes;
 use kv_service::request::{Answer, ListShape, Listed, OperationResult, Request};
@@ -25,9 +25,9 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
     puts.sort_unstable_by_key(|(hash, ..)| *hash);
     for operation in history.operations() {
         for (key, value) in read_values(operation) {
-            let (wanted, end) = (hash(&value), operation.end.map_or(0, |end| end.order));
-            let later = puts[puts.partition_point(|(hash, ..)| *hash < wanted)..].iter();
-            let mut with_hash = later.take_while(|(hash, ..)| *hash == wanted);
+            let (read_hash, end) = (hash(&value), operation.end.map_or(0, |end| end.order));
+            let later = puts[puts.partition_point(|(hash, ..)| *hash < read_hash)..].iter();
+            let mut with_hash = later.take_while(|(hash, ..)| *hash == read_hash);
             if !with_hash.any(|(_, k, v, begin)| (k, v) == (&key, &value) && *begin < end) {
                 let what =
                     format!("{value:?} was read from key {key:?}, but no valid put wrote it");
@@ -39,7 +39,8 @@ pub fn check(history: &History) -> Result<(), Inconsistency> {
     Ok(())
 }
 
-/// Whether reads may return the values of this write: it succeeded, or its outcome is unknown.
+/// Whether reads are allowed to return the values of this write: the write succeeded, or its
+/// outcome is unknown.
 fn may_be_read(write: &Operation) -> bool {
     let is_done = match write.answered() {
         Some((Answer::Put { .. }, _)) => true,

@@ -3,11 +3,13 @@
 //!
 //! A few watches are open during each run. They read the stores of all machines in turn, including
 //! stores that lag behind or were restored from a snapshot. At the end, their events are compared
-//! with those of a reference store. If a node has already compacted the changes that a watch needs
-//! next, the watch continues with the oldest remaining change.
+//! with those of a reference store (a simple model of the real one). If a node has already
+//! compacted the changes that a watch needs next, the watch continues with the oldest remaining
+//! change.
 //!
-//! A watch of a single slot follows the slot from cluster to cluster, and has to return the changes
-//! made in each cluster. A watch of several slots returns the changes in the first cluster.
+//! A watch whose keys all lie in one slot (a group of keys that move together) follows the slot
+//! from cluster to cluster, and has to return the changes made in each cluster. A watch of several
+//! slots returns the changes in the first cluster.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +54,7 @@ struct Part {
 }
 
 impl Watches {
-    /// Lets the watches on this machine read its store, which may have changed.
+    /// Lets the watches on this machine read the machine's store, which might have changed.
     pub fn on_store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
         if self.watches.is_empty() && view.plan().cluster_of(machine) == Cluster(0) {
             let mut ranges =
@@ -90,7 +92,7 @@ impl Watches {
         self.watches.iter().any(|open| open.has_moved)
     }
 
-    /// Compares all events with the correct ones. `changes` has the events of each cluster.
+    /// Compares all events with the correct ones. `changes` has the correct events of each cluster.
     pub fn check(&self, changes: &BTreeMap<Cluster, Vec<Event>>) -> Result<(), Inconsistency> {
         for OpenWatch { watch, parts, .. } in &self.watches {
             let follows_slot = routing_key(watch.range()).is_some();
@@ -177,7 +179,7 @@ mod tests {
     use crate::app::observed::ObservedState;
     use crate::disk::MachineDisk;
 
-    /// A view of a world in which no process runs.
+    /// An observer's view of a simulation in which no process runs.
     struct Stopped(Plan);
 
     impl View<Kv> for Stopped {

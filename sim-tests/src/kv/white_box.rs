@@ -1,14 +1,14 @@
 //! The white-box checker ("checker A") checks that every answer follows from the log. It knows
 //! which commands the cluster has applied, and the index at which each operation took effect.
 //!
-//! It goes through the logs once and applies every command to a reference store, one for each
-//! cluster. It checks three things for each operation:
+//! It goes through the logs once and applies every command to a reference store (a simple model of
+//! the real one), one for each cluster. It checks three things for each operation:
 //!
 //! 1. Order: its index and revision are not older than those of any answer given before it began
 //!    (for reads this is rule I12).
 //! 2. Answer: a write has the answer that its command gives at its index. A read has the answer
-//!    that the store gives once it has applied the read's index. For a read that may be stale, this
-//!    is the only check.
+//!    that the store gives once it has applied the read's index. For a read that is allowed to be
+//!    stale, this is the only check.
 //! 3. Origin: every command in the log belongs to one operation. That operation either was answered
 //!    with the command's index, or has an unknown outcome. No command is applied twice, or before
 //!    it was requested. No refused command is applied. An operation with a retry key may have
@@ -66,7 +66,7 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
             order.push(read.id);
         }
         let command = decode(entry)?;
-        let (answer, is_first) = match references.apply(entry, &command)? {
+        let (answer, is_first_execution) = match references.apply(entry, &command)? {
             Effect::Now(answer) => (answer, true),
             Effect::Earlier(answer) => (answer, false),
             Effect::None => continue,
@@ -80,7 +80,7 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
             let what = format!("entry {at} gives {answer:?}, but the answer was {given:?}");
             return Err(inconsistency(what, origin));
         }
-        if is_first && (origin.answered().is_some() || changed_something(&answer)) {
+        if is_first_execution && (origin.answered().is_some() || changed_something(&answer)) {
             order.push(origin.id);
         }
     }
@@ -149,9 +149,9 @@ fn check_read(reference: &mut Reference, read: &Operation) -> Result<(), Inconsi
 }
 
 /// Checks that a linearizable read did not miss `next`, the first entry after the state that it
-/// read. The read must see `next` if `next` was applied before the read began. In particular, a
-/// cluster must not answer a read that begins after it released the slot, because another cluster
-/// may have changed the slot since.
+/// read. The read must see `next` if `next` was applied before the read began. In particular, once
+/// a cluster has released a slot, it must not answer new reads of that slot, because another
+/// cluster may have changed the slot since.
 fn check_read_is_current(read: &Operation, next: &LoggedCommand) -> Result<(), Inconsistency> {
     if !read.is_linearizable() || read.begin.order < next.applied.order {
         return Ok(());
@@ -193,7 +193,7 @@ fn changed_something(answer: &Answer) -> bool {
             OperationResult::Deleted { deleted } => 0 < *deleted,
             OperationResult::Got(_)
             | OperationResult::Listed(_)
-            | OperationResult::Expires { .. }
+            | OperationResult::ExpirySet { .. }
             | OperationResult::Transaction { .. } => false,
         }),
         Answer::LeaseRevoked { deleted, .. } => 0 < *deleted,
@@ -228,8 +228,9 @@ struct EntryOrigins<'a> {
     /// The writes of unknown outcome, grouped by content, in the order in which they began. If an
     /// entry matches several equal writes, any of them will do, so the first one is taken.
     unknown: BTreeMap<WriteContent, VecDeque<&'a Operation>>,
-    /// The writes with a retry key that may have taken effect. Each may have any number of entries.
-    repeatable: BTreeMap<WriteContent, &'a Operation>,
+    /// The writes with a retry key that might have taken effect. Each can have any number of log
+    /// entries, because its client retries it.
+    with_retry_key: BTreeMap<WriteContent, &'a Operation>,
 }
 
 /// The content of a write.
@@ -242,7 +243,7 @@ enum WriteContent {
     /// The encoded command.
     Lease(Bytes),
     /// The retry key of a write, and its content.
-    Once(Bytes, Box<WriteContent>),
+    WithRetryKey(Bytes, Box<WriteContent>),
 }
 
 /// A condition. Requests and log commands have different condition types; both are converted to
@@ -258,7 +259,7 @@ enum Test {
 impl<'a> EntryOrigins<'a> {
     fn of(history: &'a History) -> Result<EntryOrigins<'a>, Inconsistency> {
         let (mut answered, mut unknown) = (BTreeMap::new(), BTreeMap::new());
-        let mut repeatable = BTreeMap::new();
+        let mut with_retry_key = BTreeMap::new();
         for operation in history.operations().iter().filter(|it| it.request.is_write()) {
             if let Some((_, at)) = operation.answered()
                 && let Some(other) = answered.insert(at, operation)
@@ -267,13 +268,13 @@ impl<'a> EntryOrigins<'a> {
                 let operations = vec![other.id, operation.id];
                 return Err(Inconsistency { checker: NAME, what, operations });
             }
-            let has_effect = operation.answered().is_some() || operation.may_take_effect();
+            let may_have_effect = operation.answered().is_some() || operation.may_take_effect();
             if !operation.may_take_effect() && operation.request.retry_key().is_none() {
                 continue;
             }
             match content_of_request(&operation.request) {
-                Some(content @ WriteContent::Once(..)) if has_effect => {
-                    repeatable.insert(content, operation);
+                Some(content @ WriteContent::WithRetryKey(..)) if may_have_effect => {
+                    with_retry_key.insert(content, operation);
                 }
                 Some(content) if operation.may_take_effect() => {
                     unknown.entry(content).or_insert_with(VecDeque::new).push_back(operation);
@@ -281,7 +282,7 @@ impl<'a> EntryOrigins<'a> {
                 _ => {}
             }
         }
-        Ok(EntryOrigins { history, answered, unknown, repeatable })
+        Ok(EntryOrigins { history, answered, unknown, with_retry_key })
     }
 
     /// The operation from which this entry comes. An operation without a retry key has at most one
@@ -326,7 +327,7 @@ impl<'a> EntryOrigins<'a> {
     /// Finds the origin of an entry whose index appears in no answer. The origin is a write with
     /// this content that has a retry key or an unknown outcome.
     fn take_unanswered_write(&mut self, content: &WriteContent) -> Option<&'a Operation> {
-        match self.repeatable.get(content) {
+        match self.with_retry_key.get(content) {
             Some(operation) => Some(operation),
             None => self.unknown.get_mut(content)?.pop_front(),
         }
@@ -373,7 +374,7 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         | Request::Compact { .. } => None,
     }?;
     Some(match request.retry_key() {
-        Some(retry_key) => WriteContent::Once(retry_key.clone(), Box::new(content)),
+        Some(retry_key) => WriteContent::WithRetryKey(retry_key.clone(), Box::new(content)),
         None => content,
     })
 }
@@ -383,13 +384,13 @@ fn content_of_entry(command: &LogCommand) -> WriteContent {
     match command {
         LogCommand::Transaction(command, _) => content_of_transaction(command),
         LogCommand::Lease(command) => WriteContent::Lease(command.encode()),
-        LogCommand::Once { retry_key, command, .. } => {
-            WriteContent::Once(retry_key.clone(), Box::new(content_of_entry(command)))
+        LogCommand::WithRetryKey { retry_key, command, .. } => {
+            WriteContent::WithRetryKey(retry_key.clone(), Box::new(content_of_entry(command)))
         }
         LogCommand::SetMap(_)
         | LogCommand::Move(_)
         | LogCommand::Compact(_)
-        | LogCommand::Forget(_)
+        | LogCommand::ForgetAnswers(_)
         | LogCommand::Checkpoint => {
             unreachable!("this command does not come from a client")
         }
@@ -425,16 +426,17 @@ fn content_of_transaction(command: &Command) -> WriteContent {
     of_one_key().unwrap_or_else(|| WriteContent::Transaction(command.encode()))
 }
 
+/// The `If-Match` and `If-None-Match` parts of a condition, as [`Test`]s.
 fn tests(condition: &Condition) -> Vec<Test> {
-    let holds = condition.if_match.as_ref().map(|wanted| match wanted {
+    let match_test = condition.if_match.as_ref().map(|wanted| match wanted {
         RevisionMatch::Any => Test::Exists,
         RevisionMatch::Revisions(revisions) => Test::RevisionAmong(revisions.clone()),
     });
-    let holds_not = condition.if_none_match.as_ref().map(|wanted| match wanted {
+    let none_match_test = condition.if_none_match.as_ref().map(|wanted| match wanted {
         RevisionMatch::Any => Test::Absent,
         RevisionMatch::Revisions(revisions) => Test::RevisionNotAmong(revisions.clone()),
     });
-    holds.into_iter().chain(holds_not).collect()
+    match_test.into_iter().chain(none_match_test).collect()
 }
 
 fn inconsistency(what: String, operation: &Operation) -> Inconsistency {

@@ -79,9 +79,10 @@ struct OpenOp {
 struct RecordedState {
     role: &'static str,
     term: u64,
+    /// The last, durable, committed, applied and snapshot index of the log.
     cursors: [u64; 5],
-    /// The term of the last entry. If that entry is replaced, the term changes although the cursors
-    /// may not.
+    /// The term of the last entry. If that entry is replaced, the term changes even if `cursors`
+    /// stays the same.
     last_term: u64,
 }
 
@@ -194,13 +195,13 @@ impl<A: App> Observer<A> for PageObserver {
                 };
                 if let Some(OpenOp { client, to, begun, text }) = data.open_ops.remove(&op.0) {
                     data.ops.push_back(json!([client, to.0, begun, at, text, how]));
-                    data.truncated |= trim(&mut data.ops);
+                    data.truncated |= drop_oldest_if_full(&mut data.ops);
                 }
             }
             TraceEvent::Fault { number, fault, on } => {
                 match data.open_faults.remove(number) {
-                    // A triggered fault is reported when it is armed, and again when it fires. The
-                    // second report ends the row of the first.
+                    // A fault that waits for a process state is reported when it begins to wait,
+                    // and again when it fires. The second report ends the row of the first.
                     Some(place) => data.faults[place][1] = json!(at),
                     None => drop(data.open_faults.insert(*number, data.faults.len())),
                 }
@@ -222,7 +223,7 @@ impl<A: App> Observer<A> for PageObserver {
         );
         if !is_arrow && let Some(line) = transcript::line(event, view) {
             data.lines.push_back(json!([at, line, event.machine().map(|it| it.0)]));
-            data.truncated |= trim(&mut data.lines);
+            data.truncated |= drop_oldest_if_full(&mut data.lines);
         }
         Ok(())
     }
@@ -247,7 +248,7 @@ impl PageData {
             let [last, durable, committed, applied, snapshot] = cursors;
             let row = json!([machine.0, at, last, durable, committed, applied, snapshot, terms]);
             self.cursors.push_back(row);
-            self.truncated |= trim(&mut self.cursors);
+            self.truncated |= drop_oldest_if_full(&mut self.cursors);
         }
     }
 
@@ -259,6 +260,7 @@ impl PageData {
         }
     }
 
+    /// Adds the row for a message that is no longer in flight. `lost` is as in `record_message`.
     fn record_end(&mut self, at: u64, copy: CopyId, lost: &str) {
         if let Some(copy) = self.in_flight.remove(&copy) {
             self.record_message(&copy, at, lost);
@@ -270,7 +272,7 @@ impl PageData {
     fn record_message(&mut self, copy: &InFlight, ended: u64, lost: &str) {
         let InFlight { from, to, sent, kind, text, .. } = copy;
         self.messages.push_back(json!([from.0, to.0, sent, ended, kind, text, lost]));
-        self.truncated |= trim(&mut self.messages);
+        self.truncated |= drop_oldest_if_full(&mut self.messages);
     }
 }
 
@@ -284,7 +286,7 @@ fn newest_terms(last: Index, term_at: impl Fn(Index) -> Option<Term>) -> Vec<[u6
 }
 
 /// Drops the oldest row if there are more than [`ROWS_MAX`]. Returns whether it did.
-fn trim(rows: &mut VecDeque<Value>) -> bool {
+fn drop_oldest_if_full(rows: &mut VecDeque<Value>) -> bool {
     ROWS_MAX < rows.len() && rows.pop_front().is_some()
 }
 
@@ -312,7 +314,7 @@ fn first_machine_named(what: &str) -> Option<u64> {
         let digits = word.strip_prefix(['n', 'm'])?;
         let radix = if word.starts_with('m') { 10 } else { 16 };
         let number = u64::from_str_radix(digits, radix).ok()?;
-        // Words such as "need" look like ids too.
+        // Words such as "need" look like ids too, so accept only valid machine numbers.
         (number & 15).checked_sub(1).filter(|machine| *machine < MACHINES_MAX.into())
     })
 }
@@ -345,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_triggered_fault_waits_for_its_moment_and_is_then_over() {
+    fn the_row_of_a_triggered_fault_ends_when_it_fires() {
         let plan = r#"
             {"voters":1,"fault_phase":"10s"}
             {"at":"0s","fault":"triggered","target":"m1","moment":"voting","lasts":"9s","effect":{"crash":{"down":"1s","after_disk_ops":0,"loss":"nothing"}}}

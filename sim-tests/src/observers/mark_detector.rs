@@ -26,9 +26,11 @@ pub struct MarkDetector {
     /// By cluster and term: the first machine that became a candidate.
     candidates: BTreeMap<(Cluster, Term), Machine>,
     elections: Elections,
-    /// By operation id: the election counts when the operation began, and whether it is a write.
+    /// By operation id: the election counts when the operation began, and whether the operation is
+    /// a write.
     begun: Vec<(Elections, bool)>,
-    /// By leader and follower: the term and the index of the last acknowledgement.
+    /// By the leader's machine and the follower's id: the term and the index of the last
+    /// acknowledgement.
     acknowledged: BTreeMap<(Machine, NodeId), (Term, Index)>,
 }
 
@@ -42,7 +44,7 @@ struct MachineState {
     term: Term,
     committed: Index,
     /// The last term in which this node was the leader.
-    led: Option<Term>,
+    last_led_term: Option<Term>,
     /// The last index that was handed to the disk.
     issued: Index,
     /// The last index that the disk has synced.
@@ -109,9 +111,9 @@ impl MarkDetector {
             }
             (MachineEvent::Crashed, _) => self.on_crash(machine),
             (MachineEvent::Exited(Exit::Storage(_)), _) => {
-                let leads = self.machine_state(machine).role == Some(RoleName::Leader);
+                let is_leader = self.machine_state(machine).role == Some(RoleName::Leader);
                 let (leader, follower) = (Mark::LeaderDiskFailed, Mark::FollowerDiskFailed);
-                self.marks.hit(if leads { leader } else { follower });
+                self.marks.hit(if is_leader { leader } else { follower });
             }
             (MachineEvent::Resumed, _) => {
                 let term = |machine| leader_term(view, machine);
@@ -147,8 +149,8 @@ impl MarkDetector {
             _ => self.hit_if(Mark::OlderTermArrived, *term < ours),
         }
         let has_other_leader = raft.leader().is_some_and(|leader| leader != *from);
-        let is_second = body.is_from_leader() && *term == ours && has_other_leader;
-        self.hit_if(Mark::SecondLeaderClaimed, is_second);
+        let is_second_leader = body.is_from_leader() && *term == ours && has_other_leader;
+        self.hit_if(Mark::SecondLeaderClaimed, is_second_leader);
         match body {
             Body::RequestVote { last, .. } => {
                 self.hit_if(Mark::OlderLogAskedForVote, has_older_log(last));
@@ -156,13 +158,14 @@ impl MarkDetector {
                 self.hit_if(Mark::VoteAlreadyGiven, has_voted);
             }
             Body::Append { prev, entries, commit } => {
-                let held = entries.first().is_some_and(|first| log.holds(first.position));
-                self.hit_if(Mark::AppendRepeated, held);
-                let verified = Index(prev.index.0 + entries.len() as u64);
-                self.hit_if(Mark::CommitAheadOfAppend, verified < *commit);
+                let has_first_entry =
+                    entries.first().is_some_and(|first| log.holds(first.position));
+                self.hit_if(Mark::AppendRepeated, has_first_entry);
+                let append_end = Index(prev.index.0 + entries.len() as u64);
+                self.hit_if(Mark::CommitAheadOfAppend, append_end < *commit);
                 let known = log.term_at(prev.index).filter(|_| prev.index <= log.committed());
-                let contradicts = known.is_some_and(|known| known != prev.term);
-                self.hit_if(Mark::CommittedEntryContradicted, contradicts && *term == ours);
+                let contradicts_commit = known.is_some_and(|known| known != prev.term);
+                self.hit_if(Mark::CommittedEntryContradicted, contradicts_commit && *term == ours);
             }
             Body::AppendReply { result: AppendResult::Matched(matched) }
             | Body::HeartbeatReply { matched, .. }
@@ -202,12 +205,12 @@ impl MarkDetector {
         let machine_state = self.machine_state(machine);
         machine_state.has_unreported_sync = false;
         let (role_before, term_before) = (machine_state.role.replace(role), machine_state.term);
-        let committed = std::mem::replace(&mut machine_state.committed, log.committed());
+        let committed_before = std::mem::replace(&mut machine_state.committed, log.committed());
         machine_state.term = term;
-        if role_before == Some(role) && term_before == term && committed == log.committed() {
+        if role_before == Some(role) && term_before == term && committed_before == log.committed() {
             return;
         }
-        let leads_now = role == RoleName::Leader;
+        let is_leader_now = role == RoleName::Leader;
         let is_new_role = role_before != Some(role) || term_before < term;
         let stepped_down = role_before == Some(RoleName::Leader) && is_new_role;
         self.hit_if(Mark::LeaderLostItsQuorum, stepped_down && term_before == term);
@@ -216,17 +219,20 @@ impl MarkDetector {
             let other = *self.candidates.entry((cluster, term)).or_insert(machine);
             self.hit_if(Mark::SplitVote, other != machine);
         }
-        if leads_now && is_new_role {
+        if is_leader_now && is_new_role {
             self.elections[usize::from(cluster.0)] += 1;
-            let again =
-                self.machine_state(machine).led.replace(term).is_some_and(|before| before < term);
-            self.hit_if(Mark::LedAgain, again);
+            let has_led_before = self
+                .machine_state(machine)
+                .last_led_term
+                .replace(term)
+                .is_some_and(|before| before < term);
+            self.hit_if(Mark::LedAgain, has_led_before);
             let mut peers = view.plan().peers(machine);
             let has_rival = peers.any(|peer| leader_term(view, peer).is_some());
             self.hit_if(Mark::TwoLeadersAtOnce, has_rival);
         }
-        if leads_now && committed < log.committed() {
-            let is_older_term = log.term_at(committed.next()).is_some_and(|it| it < term);
+        if is_leader_now && committed_before < log.committed() {
+            let is_older_term = log.term_at(committed_before.next()).is_some_and(|it| it < term);
             self.hit_if(Mark::OlderTermCommitted, is_older_term);
             self.hit_if(Mark::CommittedAheadOfLeaderDisk, log.durable() < log.committed());
         }
@@ -248,10 +254,10 @@ impl MarkDetector {
             Body::AppendReply { result: AppendResult::Conflict { prev, .. } }
                 if Index::ZERO < *prev =>
             {
-                let short = raft.log().last().index < *prev;
+                let is_too_short = raft.log().last().index < *prev;
                 let (too_short, other) =
                     (Mark::AppendRefusedLogTooShort, Mark::AppendRefusedConflict);
-                self.marks.hit(if short { too_short } else { other });
+                self.marks.hit(if is_too_short { too_short } else { other });
             }
             _ => {}
         }
@@ -266,7 +272,7 @@ impl MarkDetector {
         if write.hard_state.is_some_and(|it| it.vote.is_some()) {
             machine_state.unsynced_vote = Some(write.id);
         }
-        let (durable, led) = (machine_state.durable, machine_state.led.is_some());
+        let (durable, was_leader) = (machine_state.durable, machine_state.last_led_term.is_some());
         if let Some(from) = write.truncate_from {
             machine_state.issued = from.prev();
         }
@@ -283,11 +289,12 @@ impl MarkDetector {
         }
         if let Some(from) = write.truncate_from {
             self.hit_if(Mark::SyncedEntriesTruncated, from <= durable);
-            self.hit_if(Mark::FormerLeaderTruncated, led);
+            self.hit_if(Mark::FormerLeaderTruncated, was_leader);
             self.hit_if(Mark::TruncatedAndAppended, !write.entries.is_empty());
         }
-        let installs = write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_)));
-        self.hit_if(Mark::LearnerCaughtUp, is_learner && installs);
+        let installs_snapshot =
+            write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_)));
+        self.hit_if(Mark::LearnerCaughtUp, is_learner && installs_snapshot);
     }
 
     fn on_sync(&mut self, machine: Machine, writes: &[Write]) {
@@ -312,14 +319,14 @@ impl MarkDetector {
 
     fn on_crash(&mut self, machine: Machine) {
         let machine_state = self.machine_state(machine);
-        let leads = machine_state.role == Some(RoleName::Leader);
+        let is_leader = machine_state.role == Some(RoleName::Leader);
         let (sync_unreported, vote, receiving) = (
             machine_state.has_unreported_sync,
             machine_state.unsynced_vote.is_some(),
             machine_state.is_receiving,
         );
-        self.hit_if(Mark::LeaderCrashedAfterSync, sync_unreported && leads);
-        self.hit_if(Mark::FollowerCrashedAfterSync, sync_unreported && !leads);
+        self.hit_if(Mark::LeaderCrashedAfterSync, sync_unreported && is_leader);
+        self.hit_if(Mark::FollowerCrashedAfterSync, sync_unreported && !is_leader);
         self.hit_if(Mark::CrashedBeforeVoteSync, vote);
         self.hit_if(Mark::CrashedWhileReceiving, receiving);
     }
@@ -329,8 +336,11 @@ impl MarkDetector {
         let machine_state = self.machine_state(machine);
         let (before, issued, durable) =
             (machine_state.node, machine_state.issued, machine_state.durable);
-        *machine_state =
-            MachineState { node: Some(node), led: machine_state.led, ..MachineState::default() };
+        *machine_state = MachineState {
+            node: Some(node),
+            last_led_term: machine_state.last_led_term,
+            ..MachineState::default()
+        };
         let Some(recovered) = recovered else { return };
         let end = recovered.entries.last().map_or(recovered.log_start, |entry| entry.position);
         (machine_state.issued, machine_state.durable) = (end.index, end.index);
@@ -362,7 +372,7 @@ mod tests {
 
     /// Two leaders in different clusters must not count as `Mark::TwoLeadersAtOnce`.
     #[test]
-    fn the_leader_of_another_cluster_is_no_rival() {
+    fn leaders_of_different_clusters_are_not_two_leaders_at_once() {
         let plan = r#"{"clusters":2,"voters":1,"fault_phase":"5s"}"#.parse().expect("a plan");
         let summary = run::<Kv>(plan);
         assert_eq!(summary.failure, None);

@@ -291,7 +291,7 @@ described_enum! {
     CoordinatorChanged,
 }
 
-/// The marks that one or more runs have hit.
+/// A bit set of the marks that one or more runs have hit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Marks([u64; Mark::ALL.len().div_ceil(64)]);
 

@@ -2,8 +2,8 @@
 //! immediately with a `TraceEvent`, and may read the state of all machines through a [`View`].
 //!
 //! Observers never modify the simulated system. The observers in this module write the transcript
-//! (a text log of the run), build the HTML page, and collect coverage marks. The observers that
-//! check rules, and so can fail a run, are in `checkers`.
+//! (a text log of the run), build the HTML page, and collect coverage marks (rare situations that
+//! some run must reach). The observers that check rules, and so can fail a run, are in `checkers`.
 
 pub(crate) mod html;
 pub(crate) mod mark_detector;
@@ -25,8 +25,8 @@ use crate::rules::CheckResult;
 use marks::Marks;
 use trace::TraceEvent;
 
-/// Receives what happens in a run. An observer that was added to a world gets the events about
-/// messages, steps and log writes only if the run is traced.
+/// Receives what happens in a run. An observer that was added with `World::add_observer` gets the
+/// very frequent events (messages, replica steps and log writes) only if tracing is enabled.
 pub trait Observer<A: App> {
     /// Handles an event that happens at time `now`. An error ends the run.
     ///

@@ -22,16 +22,18 @@ pub struct Report {
     cpu: Duration,
     /// How many faults of each kind were injected.
     faults: BTreeMap<String, u64>,
+    /// How many operations clients began.
     ops: u64,
+    /// How many writes were acknowledged.
     acknowledged: u64,
     /// How many seeds committed at least [`COMMITTED_MIN`] entries.
-    busy_seeds: u64,
+    seeds_with_many_commits: u64,
     marks: Marks,
     /// How many seeds hit each coverage mark (a rare situation that some run must reach), in the
     /// order of [`Mark::ALL`].
     hits: Vec<u64>,
     /// The simulated time of each run.
-    spans: Vec<Duration>,
+    simulated_times: Vec<Duration>,
 }
 
 /// A run that commits fewer entries than this tests little.
@@ -40,23 +42,23 @@ const COMMITTED_MIN: u64 = 100;
 impl Report {
     /// Adds a run of this plan, which took `cpu` of processor time.
     pub fn add(&mut self, plan: &Plan, summary: RunSummary, cpu: Duration) {
-        let span = Duration::from_nanos(summary.ended.0);
+        let simulated_time = Duration::from_nanos(summary.ended.0);
         self.seeds += 1;
         self.cpu += cpu;
-        self.spans.push(span);
-        for fault in plan.faults.iter().filter(|fault| fault.at <= span) {
+        self.simulated_times.push(simulated_time);
+        for fault in plan.faults.iter().filter(|fault| fault.at <= simulated_time) {
             *self.faults.entry(kind_of(&fault.what)).or_default() += 1;
         }
         self.ops += summary.counts.ops;
         self.acknowledged += summary.counts.writes_acknowledged;
-        self.busy_seeds += u64::from(COMMITTED_MIN <= summary.counts.committed);
+        self.seeds_with_many_commits += u64::from(COMMITTED_MIN <= summary.counts.committed);
         self.marks.join(summary.marks);
         self.hits.resize(Mark::ALL.len(), 0);
         for (hits, mark) in self.hits.iter_mut().zip(Mark::ALL) {
             *hits += u64::from(summary.marks.has(*mark));
         }
         if let Some(violation) = summary.failure {
-            self.failures.push((plan.seed, violation, span));
+            self.failures.push((plan.seed, violation, simulated_time));
         }
     }
 
@@ -74,12 +76,12 @@ impl Report {
     /// The coverage goals that these runs missed. Meaningful only for many seeds.
     pub fn coverage_gaps(&self) -> Vec<String> {
         let missing = self.marks.missing().into_iter();
-        let mut short: Vec<String> = missing.map(|it| format!("never: {}", it.what())).collect();
-        if 2 * self.busy_seeds < self.seeds {
-            let (busy, seeds) = (self.busy_seeds, self.seeds);
-            short.push(format!("only {busy} of {seeds} seeds committed {COMMITTED_MIN} entries"));
+        let mut gaps: Vec<String> = missing.map(|it| format!("never: {}", it.what())).collect();
+        if 2 * self.seeds_with_many_commits < self.seeds {
+            let (busy, seeds) = (self.seeds_with_many_commits, self.seeds);
+            gaps.push(format!("only {busy} of {seeds} seeds committed {COMMITTED_MIN} entries"));
         }
-        short
+        gaps
     }
 
     /// The most important numbers, for the progress line.
@@ -94,9 +96,9 @@ impl Report {
         )
     }
 
-    /// Prints all numbers. `took` is the wall time of the whole set of runs.
-    pub fn print(&self, took: Duration, out: &mut impl Write) -> io::Result<()> {
-        let (wall, simulated) = (took.as_secs_f64(), self.simulated());
+    /// Prints all numbers. `wall_time` is the wall time of the whole set of runs.
+    pub fn print(&self, wall_time: Duration, out: &mut impl Write) -> io::Result<()> {
+        let (wall, simulated) = (wall_time.as_secs_f64(), self.simulated());
         let seconds = simulated.as_secs_f64().max(1e-9);
         let per_minute = |spent: f64| hours(simulated) / spent.max(1e-9) * 60.0;
         writeln!(
@@ -116,7 +118,7 @@ impl Report {
             self.median_span().as_secs_f64(),
             self.ops as f64 / seconds,
             self.acknowledged,
-            100 * self.busy_seeds / self.seeds.max(1)
+            100 * self.seeds_with_many_commits / self.seeds.max(1)
         )?;
         let faults: Vec<String> =
             self.faults.iter().map(|(class, count)| format!("{class} {count}")).collect();
@@ -132,18 +134,18 @@ impl Report {
     }
 
     fn simulated(&self) -> Duration {
-        self.spans.iter().sum()
+        self.simulated_times.iter().sum()
     }
 
     fn median_span(&self) -> Duration {
-        let mut spans = self.spans.clone();
-        spans.sort_unstable();
-        spans.get(spans.len() / 2).copied().unwrap_or_default()
+        let mut simulated_times = self.simulated_times.clone();
+        simulated_times.sort_unstable();
+        simulated_times.get(simulated_times.len() / 2).copied().unwrap_or_default()
     }
 }
 
-fn hours(span: Duration) -> f64 {
-    span.as_secs_f64() / 3600.0
+fn hours(simulated_time: Duration) -> f64 {
+    simulated_time.as_secs_f64() / 3600.0
 }
 
 /// The kind of a fault as it is written in a plan, such as `slow-disk`.

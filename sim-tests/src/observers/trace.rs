@@ -40,7 +40,8 @@ pub enum TraceEvent<'a, A: App> {
     /// A request has to wait because its key is moving to another cluster. `since` is the index
     /// that the node had applied when the request arrived.
     Held { machine: Machine, request: &'a A::Request, since: Index },
-    /// A task of the leader on `machine`, or of an operator, takes a step.
+    /// A background task takes a step. The leader on `machine` runs the task, or an operator if
+    /// `machine` is `None`.
     TaskStep { machine: Option<Machine>, step: &'a TaskStep<A> },
 
     // Faults. `number` is an index into `Plan::faults`.
@@ -112,7 +113,7 @@ pub enum MachineEvent<'a> {
     /// The node begins to write a snapshot.
     SnapshotBegun(LogPosition),
     /// The snapshot is durable. A write that records the snapshot in the log follows.
-    /// `whole_digest` is the digest of the bytes that the state machine has given for it.
+    /// `whole_digest` is the digest of the bytes that the state machine produced for the snapshot.
     SnapshotWritten { meta: &'a SnapshotMeta, whole_digest: u64 },
     /// The snapshot could not be written.
     SnapshotFailed(LogPosition),
@@ -124,7 +125,7 @@ pub enum OpEnd<A: App> {
     Answered {
         answer: A::Answer,
         /// For a write: the log index at which it took effect. For a read: the applied index of the
-        /// state that was read. Real clients do not learn it.
+        /// state that was read. Real clients do not learn this index.
         at: LogIndex,
     },
     /// The operation was not carried out and never will be. Every failed read also ends this way.
@@ -147,11 +148,11 @@ impl<A: App> TraceEvent<'_, A> {
 /// Why a process exited by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// An operator stopped it.
+    /// An operator stopped the process.
     Stopped,
     /// The disk failed.
     Storage(String),
-    /// The data on the disk is damaged. The process does not change it.
+    /// The data on the disk is damaged. The process leaves the data unchanged.
     Damage(String),
     /// Another process has locked the data directory.
     Locked,
@@ -165,7 +166,8 @@ pub enum Exit {
 
 impl<A: App> TraceEvent<'_, A> {
     /// Whether this is one of the very frequent events about messages, steps and log writes. Unless
-    /// a run is traced, only the rules of Raft and the coverage marks see them.
+    /// a run is traced, only the checker of Raft's invariants and the coverage observer
+    /// (`MarkDetector`) see them.
     #[inline(always)]
     pub fn is_replication_detail(&self) -> bool {
         use MachineEvent::{Delivered, Persisted, Received, Sent, Stepped, WriteIssued};
@@ -199,7 +201,7 @@ impl Exit {
 /// Why a message was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The link lost it.
+    /// The link dropped the message at random.
     Link,
     /// The link is cut.
     Cut,
@@ -211,6 +213,6 @@ pub enum Loss {
     Full,
     /// The codec refused the frame.
     Malformed,
-    /// It was meant for another node, or comes from another cluster.
+    /// The message was meant for another node, or comes from another cluster.
     Foreign,
 }

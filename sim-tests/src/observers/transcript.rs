@@ -30,14 +30,14 @@ impl<A: App> Observer<A> for Transcript {
 
 /// Receives the log messages of the libraries.
 struct LibraryLog {
-    prints: bool,
+    should_print: bool,
 }
 
 /// Installs a logger that formats every log message of the libraries, even if it is not printed. If
-/// `prints` is set, the logger also prints the messages between the lines of the transcript. Only
-/// the first call in a process has an effect.
-pub fn install_library_log(prints: bool) {
-    let log = Box::leak(Box::new(LibraryLog { prints }));
+/// `should_print` is set, the logger also prints the messages between the lines of the transcript.
+/// Only the first call in a process has an effect.
+pub fn install_library_log(should_print: bool) {
+    let log = Box::leak(Box::new(LibraryLog { should_print }));
     if log::set_logger(log).is_ok() {
         log::set_max_level(log::LevelFilter::Debug);
     }
@@ -50,7 +50,7 @@ impl log::Log for LibraryLog {
 
     fn log(&self, record: &log::Record<'_>) {
         let line = record.args().to_string();
-        if self.prints {
+        if self.should_print {
             let _ = writeln!(io::stdout().lock(), "            {}: {line}", record.level());
         }
     }

@@ -161,8 +161,8 @@ pub enum Fault {
         #[serde(with = "duration")]
         lasts: Duration,
     },
-    /// Fires once, when the target reaches `moment`. The fault waits no longer than `lasts`, and
-    /// looks up the machine that `target` stands for after each event.
+    /// Fires once, when the target reaches `moment`. The fault waits no longer than `lasts`. While
+    /// it waits, `target` is resolved to a machine again after each event.
     Triggered {
         target: Target,
         moment: Moment,
@@ -170,8 +170,8 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
-    /// A node of another cluster mistakes this machine for one of its peers. For a while, it sends
-    /// the target an extra message after each message that the target receives (see
+    /// A node of another cluster mistakes this machine for one of its peers. For a while, that node
+    /// sends the target an extra message after each message that the target receives (see
     /// `world/foreign_peer.rs`).
     ForeignPeer {
         target: Target,
@@ -205,12 +205,12 @@ pub enum Fault {
         lasts: Duration,
     },
     /// An operator changes the membership of the cluster to which this machine belongs. The cluster
-    /// may refuse that.
+    /// might refuse the change.
     Membership { target: Target, change: Change },
     /// An operator changes the shard map, so that slots move between the clusters.
     ShardMap { change: MapChange },
-    /// Fires once, when any slot move reaches `step`. It affects the leader of the cluster that has
-    /// `role` in that move. The fault waits no longer than `lasts`.
+    /// Fires once, when any slot move reaches `step`. The fault affects the leader of the cluster
+    /// that has `role` in that move. The fault waits no longer than `lasts`.
     DuringMove {
         step: MoveStep,
         role: MoveRole,
@@ -293,7 +293,7 @@ pub enum Change {
     Join,
     /// Like `Join`, but with `--learner`: the node becomes a read replica.
     JoinAsReader,
-    /// Makes a read replica a voter.
+    /// Promotes a read replica to a voter.
     Promote,
     /// Removes the node. Its process keeps running.
     Remove,
@@ -309,8 +309,8 @@ pub enum CrashLoss {
     Nothing,
     /// Each sector and each file name is kept or lost at random.
     Some,
-    /// As `Some`, but sectors may also be torn or contain garbage. That looks like bit rot, so it
-    /// counts as disk damage.
+    /// As `Some`, but sectors may also be torn or contain garbage. Recovery cannot tell this from
+    /// bit rot, so the node is allowed to refuse to start.
     Garbage,
 }
 
@@ -363,8 +363,8 @@ pub struct LinkQuality {
     /// The bandwidth for appends, snapshots and their answers, which share one queue. 0 means no
     /// limit. Other messages have a connection of their own, as in the daemon.
     pub bytes_per_second: u64,
-    /// How many bytes may wait in that queue. A message that does not fit is lost, but an empty
-    /// queue accepts any message.
+    /// The capacity of that queue in bytes. A message that does not fit is lost, but an empty queue
+    /// accepts any message.
     pub queue_bytes_max: u64,
 }
 
@@ -408,7 +408,7 @@ impl Fault {
         self.field("target").filter(|_| !is_triggered).and_then(|it| Target::deserialize(it).ok())
     }
 
-    /// How long it lasts; `None` if it is not reverted.
+    /// The duration of the fault; `None` if the fault is never reverted.
     pub fn lasts(&self) -> Option<Duration> {
         self.field("lasts").and_then(|it| duration::deserialize(it).ok())
     }

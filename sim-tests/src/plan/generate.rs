@@ -2,9 +2,9 @@
 //!
 //! Faults are grouped into classes (network, disk, clock and so on), and each class is enabled in
 //! half of the plans. One plan in eight has no class enabled, and one in eight has them all. Rates
-//! and durations vary by orders of magnitude. In nine plans of ten, only a minority of the disks of
-//! a cluster may be damaged, so the cluster has to serve again after the faults. In the other
-//! plans, all disks may be damaged.
+//! and durations vary by orders of magnitude. In nine plans of ten, faults damage at most a
+//! minority of a cluster's disks, so the cluster has to serve again after the faults. In the other
+//! plans, faults can damage all disks.
 //!
 //! The names of random streams must not change, or every seed would give a different plan. That is
 //! why some streams are not named after the function that uses them ("knobs" for `settings`).
@@ -21,10 +21,10 @@ use crate::rng::Rng;
 /// One plan in this many has several clusters.
 const SEVERAL_CLUSTERS_ONE_IN: u64 = 10;
 
-/// The largest number of machines in a generated plan. Only plans with four clusters may have more.
+/// The largest number of machines in a generated plan. Only plans with four clusters can have more.
 const USUAL_MACHINES_MAX: u8 = 9;
 
-/// A disk that needs at least this long for a sync is slow.
+/// A disk counts as slow if every sync takes at least this long.
 pub(super) const SLOW_SYNC: Duration = Duration::from_millis(200);
 
 /// The plan of a seed.
@@ -49,9 +49,9 @@ pub fn generate(seed: u64) -> Plan {
     let classes = Classes::draw(&mut stream("classes"));
     let mut plan =
         Plan { seed, voters, learners, start, fault_phase, recoverable, ..Plan::default() };
-    let mut several = stream("clusters");
-    if several.below(SEVERAL_CLUSTERS_ONE_IN) == 0 {
-        plan.clusters = several.range(2..u64::from(CLUSTERS_MAX) + 1) as u8;
+    let mut cluster_rng = stream("clusters");
+    if cluster_rng.below(SEVERAL_CLUSTERS_ONE_IN) == 0 {
+        plan.clusters = cluster_rng.range(2..u64::from(CLUSTERS_MAX) + 1) as u8;
         let size = (USUAL_MACHINES_MAX / plan.clusters).max(3);
         plan.voters = voters.min(size);
         plan.learners = learners.min(size - plan.voters);
@@ -102,7 +102,7 @@ pub fn generate(seed: u64) -> Plan {
     plan.faults.retain(|fault| !matches!(fault.what, Fault::Reset { .. }) || has_links);
     plan.faults.sort_by_key(|fault| fault.at);
     if 1 < plan.clusters {
-        spread_over_clusters(&mut plan, &mut several);
+        spread_over_clusters(&mut plan, &mut cluster_rng);
         add_moves(&mut plan);
     }
     plan
@@ -208,7 +208,8 @@ impl Classes {
     }
 }
 
-fn settings(rng: &mut Rng, varied: bool) -> Settings {
+/// Draws the settings of the nodes. Unless `is_varied` is set, most of them keep their defaults.
+fn settings(rng: &mut Rng, is_varied: bool) -> Settings {
     let election_timeout_min =
         rng.log_uniform_duration(Duration::from_millis(200), Duration::from_millis(1200));
     let base = Settings {
@@ -219,8 +220,8 @@ fn settings(rng: &mut Rng, varied: bool) -> Settings {
     };
     // In a third of the plans, the log is short and snapshots are sent in small chunks. Then a
     // follower that was away needs a snapshot in many messages.
-    let short = rng.below(3) == 0;
-    if !varied && short {
+    let has_short_log = rng.below(3) == 0;
+    if !is_varied && has_short_log {
         return Settings {
             snapshot_entries: rng.range(3..40),
             retained_bytes_min: 0,
@@ -229,7 +230,7 @@ fn settings(rng: &mut Rng, varied: bool) -> Settings {
             ..base
         };
     }
-    if !varied {
+    if !is_varied {
         return base;
     }
     let segment_bytes_first = 4096 * rng.log_uniform(4, 64);
@@ -244,9 +245,9 @@ fn settings(rng: &mut Rng, varied: bool) -> Settings {
         reads_max: rng.log_uniform(1, 65_536),
         snapshot_bytes: rng.log_uniform(1 << 10, 64 << 20),
         snapshot_entries: rng.log_uniform(3, 1_000),
-        retained_bytes_min: if short { 0 } else { rng.log_uniform(0, 1 << 20) },
+        retained_bytes_min: if has_short_log { 0 } else { rng.log_uniform(0, 1 << 20) },
         retained_bytes_max: if rng.below(2) == 0 { 0 } else { rng.log_uniform(1 << 10, 1 << 20) },
-        chunk_bytes: if short { rng.range(64..1024) } else { rng.log_uniform(64, 1 << 20) },
+        chunk_bytes: if has_short_log { rng.range(64..1024) } else { rng.log_uniform(64, 1 << 20) },
         segment_bytes_first,
         segment_bytes_max: segment_bytes_first * rng.range(1..9),
         waiting_max: rng.log_uniform(4, 131_072),
@@ -276,17 +277,17 @@ fn disk_latency(rng: &mut Rng) -> DiskLatency {
     latency
 }
 
-/// Requests during the whole fault phase, 20 to 28 per second.
+/// Generates client requests for the whole fault phase, 20 to 28 per second.
 fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp>> {
     let clients = rng.range(3..11);
     let keys = rng.log_uniform(2, 40);
-    let every = rng.uniform_duration(Duration::from_millis(36), Duration::from_millis(50));
-    let large = rng.below(4) == 0;
-    let writes = rng.range(30..80);
+    let mean_interval = rng.uniform_duration(Duration::from_millis(36), Duration::from_millis(50));
+    let has_large_values = rng.below(4) == 0;
+    let write_percent = rng.range(30..80);
     let mut ops = Vec::new();
     let mut at = Duration::from_millis(200);
     while at < fault_phase {
-        let kind = if rng.below(100) < writes {
+        let kind = if rng.below(100) < write_percent {
             match rng.below(12) {
                 0..=4 => OpKind::Put,
                 5 | 6 => OpKind::Cas,
@@ -302,21 +303,24 @@ fn ops(rng: &mut Rng, fault_phase: Duration, machines: u8) -> Vec<Timed<ClientOp
                 _ => OpKind::Get,
             }
         };
-        let size =
-            if large && rng.below(50) == 0 { rng.range(1..20_000) } else { rng.range(1..64) };
+        let size = if has_large_values && rng.below(50) == 0 {
+            rng.range(1..20_000)
+        } else {
+            rng.range(1..64)
+        };
         let timeout = rng.log_uniform_duration(Duration::from_millis(50), Duration::from_secs(5));
         let via = (rng.below(8) == 0).then(|| Machine(rng.below(machines.into()) as u8));
         let client = rng.below(clients) as u8;
         let key = rng.below(keys) as u16;
         let what = ClientOp { client, via, kind, key, size: size as u32, timeout };
         ops.push(Timed { at, what });
-        at += rng.uniform_duration(Duration::ZERO, every * 2);
+        at += rng.uniform_duration(Duration::ZERO, mean_interval * 2);
     }
     ops
 }
 
-/// The machines whose disks may be damaged. If the cluster has to recover, these are all learners
-/// plus a minority of the voters.
+/// The machines whose disks the faults are allowed to damage. If the cluster has to recover, these
+/// are all learners plus a minority of the voters.
 fn damageable(rng: &mut Rng, plan: &Plan) -> MachineSet {
     if !plan.recoverable {
         return plan.machines().collect();
@@ -334,7 +338,7 @@ fn damageable(rng: &mut Rng, plan: &Plan) -> MachineSet {
 struct FaultMaker<'a> {
     plan: &'a Plan,
     machines: u8,
-    /// Machines whose disks may be damaged.
+    /// The machines whose disks the faults are allowed to damage.
     damageable: MachineSet,
 }
 
@@ -351,10 +355,12 @@ impl FaultMaker<'_> {
         }
     }
 
+    /// Draws the duration of a fault.
     fn lasts(&self, rng: &mut Rng) -> Duration {
         rng.log_uniform_duration(Duration::from_millis(50), self.plan.fault_phase / 4)
     }
 
+    /// Draws how long a process stays down.
     fn down(&self, rng: &mut Rng) -> Duration {
         rng.log_uniform_duration(Duration::from_millis(10), Duration::from_secs(20))
     }
@@ -552,8 +558,8 @@ impl FaultMaker<'_> {
         Fault::ByzantinePeer { target: self.target(rng), lasts: self.lasts(rng) }
     }
 
-    /// This fault does not count as disk damage, so it may hit any machine: the original file is
-    /// restored later.
+    /// The original file is restored later, so this fault does not count as disk damage and is
+    /// allowed on any machine.
     fn wrong_file(&self, rng: &mut Rng) -> Fault {
         let origin = match rng.below(8) {
             0 | 1 => Origin::Machine(self.machine(rng)),
@@ -582,7 +588,7 @@ impl FaultMaker<'_> {
         Fault::WrongPeerList { target, error: *rng.pick(&errors), lasts }
     }
 
-    /// Damage to synced data.
+    /// Makes a fault that damages or destroys synced data.
     fn damage(&self, rng: &mut Rng) -> Fault {
         let Some(victim) = self.damageable.pick(rng) else {
             return Fault::Snapshot { target: self.target(rng) };

@@ -9,7 +9,7 @@ use super::*;
 use crate::rng::Rng;
 
 /// Adding this to the key number of a lease operation puts the key into a different slot.
-const OTHER_LEASE_SLOT: u16 = 64;
+const OTHER_SLOT_KEY_OFFSET: u16 = 64;
 
 pub(super) fn add_moves(plan: &mut Plan) {
     let stream = |name| Rng::stream(plan.seed, name, 0);
@@ -35,12 +35,12 @@ fn settings(rng: &mut Rng, plan: &Plan) -> MoveSettings {
 
 fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
     let limits = plan.machines().map(|machine| plan.settings_of(machine).entry_bytes_max);
-    // An answer that is saved for retries may contain eight values. When it moves, it has to fit
-    // into a log entry of the destination cluster.
-    let size_end = u32::try_from(limits.min().unwrap_or(u64::MAX) / 16).unwrap_or(u32::MAX);
+    // An answer that is saved for retries may contain eight values. That answer moves with its
+    // slot, so it has to fit into a log entry of the destination cluster.
+    let size_limit = u32::try_from(limits.min().unwrap_or(u64::MAX) / 16).unwrap_or(u32::MAX);
     let has_two_lease_slots = rng.coin();
     for Timed { what: op, .. } in &mut plan.ops {
-        op.size %= size_end;
+        op.size %= size_limit;
         // Give the write a retry key: the key-value client adds one if these two bits of the size
         // are 0.
         if rng.below(3) == 0 {
@@ -48,7 +48,7 @@ fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
         }
         // A lease with keys in two slots prevents both slots from moving.
         if op.kind == OpKind::Lease && has_two_lease_slots && rng.below(6) == 0 {
-            op.key += OTHER_LEASE_SLOT;
+            op.key += OTHER_SLOT_KEY_OFFSET;
         }
     }
 }
@@ -57,7 +57,7 @@ fn adapt_requests(rng: &mut Rng, plan: &mut Plan) {
 /// still running.
 fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
     let clusters: Vec<Cluster> = plan.clusters().collect();
-    let every = rng.log_uniform_duration(Duration::from_secs(2), Duration::from_secs(12));
+    let mean_interval = rng.log_uniform_duration(Duration::from_secs(2), Duration::from_secs(12));
     let mut lines = Vec::new();
     let mut add = |at, change| lines.push(Timed { at, what: Fault::ShardMap { change } });
     let mut at = rng.uniform_duration(Duration::from_secs(2), Duration::from_secs(8));
@@ -65,7 +65,7 @@ fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
         add(at, MapChange::Add(Cluster(plan.clusters - 1)));
     }
     while at < plan.fault_phase {
-        at += rng.uniform_duration(Duration::ZERO, every * 2);
+        at += rng.uniform_duration(Duration::ZERO, mean_interval * 2);
         let cluster = *rng.pick(&clusters);
         let soon = at + rng.log_uniform_duration(Duration::from_millis(5), Duration::from_secs(2));
         let later = soon + rng.uniform_duration(Duration::from_secs(1), Duration::from_secs(12));
@@ -75,7 +75,7 @@ fn map_changes(rng: &mut Rng, plan: &Plan) -> Vec<Timed<Fault>> {
                 add(at, MapChange::Drain(cluster));
                 add(soon, MapChange::Remove(cluster));
                 add(later, MapChange::Add(cluster));
-                // If the cluster was not removed, this ends its draining.
+                // If the removal did not happen, setting a weight stops the cluster's draining.
                 add(later + Duration::from_secs(1), weight);
             }
             3 | 4 => {

@@ -35,7 +35,7 @@ pub const CLUSTERS_MAX: u8 = 4;
 /// The largest number of machines in a plan.
 pub const MACHINES_MAX: u8 = 12;
 
-/// How much a clock may run too fast or too slow, in parts per million.
+/// The most that a clock can run too fast or too slow, in parts per million.
 const DRIFT_PPM_MAX: u32 = 100_000;
 
 /// A plan. A field that is missing in the text has its default.
@@ -60,7 +60,7 @@ pub struct Plan {
     /// How the clusters begin.
     pub start: Start,
     /// How long faults are injected and clients send requests. Then all faults are reverted, and
-    /// each cluster has to serve again.
+    /// each cluster has to serve again if the plan is `recoverable`.
     #[serde(with = "duration")]
     pub fault_phase: Duration,
     /// The settings of every node.
@@ -76,7 +76,8 @@ pub struct Plan {
     /// Whether the nodes encrypt their files.
     pub encrypted: bool,
     /// Whether each cluster has to serve again after the fault phase. If so, only a minority of its
-    /// disks is damaged. Otherwise a cluster may halt, but must never give a wrong answer.
+    /// disks is damaged. Otherwise a cluster is allowed to halt, but must never give a wrong
+    /// answer.
     pub recoverable: bool,
     /// The faults. Generated plans have them in the order of their times.
     #[serde(skip)]
@@ -132,10 +133,10 @@ pub struct Settings {
     pub snapshot_bytes: u64,
     /// Take a snapshot when the log has grown by this many entries since the last one.
     pub snapshot_entries: u64,
-    /// Bytes of log that are kept for slow followers although a snapshot covers them.
+    /// Bytes of log, already covered by a snapshot, that are kept for slow followers.
     pub retained_bytes_min: u64,
-    /// Maximum bytes of log that a leader keeps for followers that are catching up, although a
-    /// snapshot covers them.
+    /// Maximum bytes of log, already covered by a snapshot, that a leader keeps for followers that
+    /// are catching up.
     pub retained_bytes_max: u64,
     /// Bytes of a snapshot in one message.
     pub chunk_bytes: u64,
@@ -182,8 +183,8 @@ pub struct ClientOp {
     pub kind: OpKind,
     /// The number of the key; the application gives it a name.
     pub key: u16,
-    /// Size of the value in bytes. It is random, so an application may also derive other choices
-    /// from it, such as what a transaction does.
+    /// Size of the value in bytes. The size is random, so an application may also derive other
+    /// choices from it, such as what a transaction does.
     pub size: u32,
     /// How long the client waits for an answer.
     #[serde(with = "duration")]
@@ -193,7 +194,8 @@ pub struct ClientOp {
     pub via: Option<Machine>,
 }
 
-/// Kinds of requests. An application that lacks one of them uses the most similar one.
+/// Kinds of requests. An application that does not support a kind uses the most similar kind that
+/// it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OpKind {
@@ -296,12 +298,15 @@ impl Plan {
     }
 
     fn drift_error(&self) -> Option<String> {
-        let later = self.faults.iter().filter_map(|fault| match &fault.what {
+        let fault_drifts = self.faults.iter().filter_map(|fault| match &fault.what {
             Fault::Drift { ppm, .. } => Some(ppm),
             _ => None,
         });
-        let ppm =
-            self.drift_ppm.iter().chain(later).find(|it| DRIFT_PPM_MAX < it.unsigned_abs())?;
+        let ppm = self
+            .drift_ppm
+            .iter()
+            .chain(fault_drifts)
+            .find(|it| DRIFT_PPM_MAX < it.unsigned_abs())?;
         Some(format!("a drift of {ppm} ppm; -{DRIFT_PPM_MAX} to {DRIFT_PPM_MAX} are allowed"))
     }
 

@@ -14,7 +14,7 @@ pub struct MoveSettings {
     pub last_joins_later: bool,
     /// How many slots move together.
     pub slots_per_move: u16,
-    /// The approximate size of one piece of data in a move, in bytes.
+    /// A move copies its data in pieces of about this many bytes.
     pub piece_bytes: u32,
 }
 
@@ -24,7 +24,7 @@ pub struct MoveSettings {
 pub enum MapChange {
     /// Makes the cluster a member, which gets its share of the slots.
     Add(Cluster),
-    /// Takes all slots from the cluster.
+    /// Moves all slots of the cluster to the other clusters.
     Drain(Cluster),
     /// Removes the cluster as soon as it is empty. The operator waits some seconds for that.
     Remove(Cluster),
@@ -59,7 +59,7 @@ pub enum MoveStep {
     Released,
     /// The destination serves the slots, but the shard map does not show that yet.
     Activated,
-    /// The source drops its keys.
+    /// The source deletes its copy of the moved keys.
     Dropping,
 }
 
@@ -71,7 +71,7 @@ pub enum MoveRole {
     Source,
     /// The cluster that gets the slots.
     Destination,
-    /// The cluster through which all changes of the shard map go, which puts them in order.
+    /// The cluster that receives all changes of the shard map and puts them in order.
     Coordinator,
 }
 

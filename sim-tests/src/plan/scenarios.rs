@@ -2,8 +2,9 @@
 //!
 //! Faults at random times seldom create the situations in which bugs show: a deposed leader that
 //! still considers itself the leader, or a snapshot that is overtaken by a newer one. A scenario
-//! combines faults to create such a situation. Its times are multiples of the election timeout, and
-//! its clients send requests to all machines. A scenario consists of ordinary lines of a plan.
+//! combines faults to create such a situation. The scenario's times are multiples of the election
+//! timeout, and its clients send requests to all machines. In the plan, a scenario consists of
+//! ordinary faults and requests.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ use crate::rng::Rng;
 /// Makes scenarios for a plan.
 pub(super) struct Scenarios<'a> {
     pub(super) plan: &'a Plan,
-    /// Machines whose disks may be damaged.
+    /// The machines whose disks the faults are allowed to damage.
     pub(super) damageable: MachineSet,
     /// Whether this plan damages disks.
     pub(super) damages: bool,
 }
 
-/// Lines that are added to a plan.
+/// The faults and requests that scenarios add to a plan. Each is one line of the plan's text.
 #[derive(Default)]
 pub(super) struct PlanLines {
     pub(super) faults: Vec<Timed<Fault>>,
@@ -33,8 +34,8 @@ impl PlanLines {
 }
 
 /// The number of the first client that scenarios use, and how many clients they use. Clients with
-/// lower numbers send the plan's ordinary requests. A client has only one open request, so many
-/// clients are needed to make a leader without a quorum append many entries.
+/// lower numbers send the plan's ordinary requests. Each client waits for its answer. A leader
+/// without a quorum never answers, so filling its log takes many clients.
 const FIRST_CLIENT: u8 = 16;
 const CLIENTS: u8 = 24;
 
@@ -49,8 +50,8 @@ impl Scenarios<'_> {
         for _ in 0..count {
             let at = rng.uniform_duration(Duration::from_secs(2), self.plan.fault_phase * 9 / 10);
             // With a single voter, prefer the scenario in which more nodes join.
-            let grows = self.plan.voters == 1 && 1 < self.plan.spares && rng.coin();
-            match if grows { 14 } else { rng.below(16) } {
+            let prefers_joins = self.plan.voters == 1 && 1 < self.plan.spares && rng.coin();
+            match if prefers_joins { 14 } else { rng.below(16) } {
                 14 | 15 => self.members_change_together(rng, at, &mut lines),
                 0..=2 => self.isolated_leader(rng, at, &mut lines),
                 3 | 4 => self.paused_leader(rng, at, &mut lines),
@@ -179,34 +180,41 @@ impl Scenarios<'_> {
         self.burst(rng, (at, lasts), timeout / 20, (90, timeout * 3), lines);
         self.request_snapshots(rng, at + lasts * 3 / 4, lines);
         self.request_snapshots(rng, at + lasts * 7 / 8, lines);
-        let back = at + lasts;
+        let reconnects_at = at + lasts;
         let quality = LinkQuality {
             duplicate_ppm: rng.range(100_000..900_000) as u32,
             duplicate_delay_max: rng.log_uniform_duration(timeout, Duration::from_secs(60)),
             delay_max: rng.log_uniform_duration(Duration::from_millis(1), timeout / 4),
             ..LinkQuality::GOOD
         };
-        lines.fault(back, Fault::Links { links: Links::All, quality, lasts: timeout * 4 });
+        lines.fault(reconnects_at, Fault::Links { links: Links::All, quality, lasts: timeout * 4 });
         match rng.below(4) {
             // The follower's disk has space for the log, but not for the snapshot.
             0 => {
                 let (room_for, lasts) = (Some(FileKind::Wal), timeout * 4);
-                lines.fault(back, Fault::FullDisk { target: follower, room_for, lasts });
+                lines.fault(reconnects_at, Fault::FullDisk { target: follower, room_for, lasts });
             }
             // The follower's disk hangs when the first chunks arrive.
             1 => {
                 let by = rng.uniform_duration(timeout, timeout * 12);
-                lines.fault(back, Fault::SlowDisk { target: follower, by, lasts: timeout * 3 });
+                lines.fault(
+                    reconnects_at,
+                    Fault::SlowDisk { target: follower, by, lasts: timeout * 3 },
+                );
             }
             _ => {}
         }
         if rng.below(3) == 0 {
             // A byzantine peer mixes corrupt chunks in with the leader's chunks.
-            lines.fault(back, Fault::ByzantinePeer { target: follower, lasts: timeout * 3 });
+            lines.fault(
+                reconnects_at,
+                Fault::ByzantinePeer { target: follower, lasts: timeout * 3 },
+            );
         }
-        self.burst(rng, (back, timeout * 3), timeout / 20, (90, timeout * 3), lines);
+        self.burst(rng, (reconnects_at, timeout * 3), timeout / 20, (90, timeout * 3), lines);
         for _ in 0..rng.below(4) {
-            let soon = back + rng.log_uniform_duration(Duration::from_millis(1), timeout * 2);
+            let soon =
+                reconnects_at + rng.log_uniform_duration(Duration::from_millis(1), timeout * 2);
             match rng.below(3) {
                 0 => lines.fault(soon, Fault::Transfer { target: Target::Leader, to: None }),
                 1 => self.request_snapshots(rng, soon, lines),
@@ -218,9 +226,9 @@ impl Scenarios<'_> {
             }
         }
         if victim.is_some() {
-            // The snapshot that the follower has just received is damaged. Only an older one is
-            // left.
-            let soon = back + rng.uniform_duration(timeout / 2, timeout * 4);
+            // The snapshot that the follower has just received is damaged. Only an older snapshot
+            // is left intact.
+            let soon = reconnects_at + rng.uniform_duration(timeout / 2, timeout * 4);
             let (rot, file) = (Rot::Flip, FileKind::Snapshot);
             lines.fault(soon, Fault::Rot { target: follower, rot, file });
             let (down, loss) = (Duration::from_millis(50), CrashLoss::Nothing);
@@ -231,16 +239,16 @@ impl Scenarios<'_> {
     /// Elections follow each other quickly, and old answers arrive in new terms.
     fn rapid_elections(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let timeout = self.timeout();
-        let times = rng.range(2..6) as u32;
+        let round_count = rng.range(2..6) as u32;
         let quality = LinkQuality {
             duplicate_ppm: rng.range(300_000..900_000) as u32,
             duplicate_delay_max: timeout * rng.range(1..8) as u32,
             ..LinkQuality::GOOD
         };
-        let lasts = timeout * 3 * times;
+        let lasts = timeout * 3 * round_count;
         lines.fault(at, Fault::Links { links: Links::All, quality, lasts });
         self.burst(rng, (at, lasts), timeout / 20, (70, timeout * 3), lines);
-        for time in 1..times {
+        for time in 1..round_count {
             let then = at + timeout * 3 * time;
             match rng.below(3) {
                 0 => lines.fault(then, Fault::Transfer { target: Target::Leader, to: None }),
@@ -258,7 +266,8 @@ impl Scenarios<'_> {
     }
 
     /// A node syncs a batch of large values with many zeroes, and crashes. That batch is then
-    /// damaged before the next start. (A sector of zeroes looks as if it was never written.)
+    /// damaged before the next start. A sector of zeroes looks as if it was never written, so
+    /// recovery could mistake the damage for a torn write.
     fn damaged_last_batch(&self, rng: &mut Rng, at: Duration, lines: &mut PlanLines) {
         let Some(victim) = self.victim(rng) else { return };
         let mut then = at;
@@ -309,15 +318,15 @@ impl Scenarios<'_> {
         }
     }
 
-    /// Adds a burst of requests from many clients to all machines. `every` is the mean time between
-    /// requests, and `writes` is the percentage of writes. Each request has a random timeout up to
-    /// `timeout_max`.
+    /// Adds a burst of requests from many clients to all machines. `mean_interval` is the mean time
+    /// between requests, and `write_percent` is the percentage of writes. Each request has a random
+    /// timeout up to `timeout_max`.
     fn burst(
         &self,
         rng: &mut Rng,
         (from, lasts): (Duration, Duration),
-        every: Duration,
-        (writes, timeout_max): (u64, Duration),
+        mean_interval: Duration,
+        (write_percent, timeout_max): (u64, Duration),
         lines: &mut PlanLines,
     ) {
         let mut at = from;
@@ -326,7 +335,7 @@ impl Scenarios<'_> {
             let number = rng.below(CLIENTS.into()) as u8;
             let via = Some(Machine(rng.below(self.plan.machine_count().into()) as u8));
             let kind = match rng.below(100) {
-                it if it < writes => OpKind::Put,
+                it if it < write_percent => OpKind::Put,
                 _ => OpKind::Get,
             };
             let key = FIRST_KEY + u16::from(number);
@@ -335,7 +344,7 @@ impl Scenarios<'_> {
             let size = rng.range(1..64) as u32;
             let what = ClientOp { client, via, kind, key, size, timeout };
             lines.ops.push(Timed { at, what });
-            at += rng.uniform_duration(Duration::ZERO, every * 2);
+            at += rng.uniform_duration(Duration::ZERO, mean_interval * 2);
         }
     }
 
@@ -364,13 +373,13 @@ mod tests {
     use crate::plan::generate;
 
     /// A plan that has only one scenario, which begins at `at`.
-    struct Drawn {
+    struct DrawnScenario {
         at: Duration,
         timeout: Duration,
         plan: Plan,
     }
 
-    impl Drawn {
+    impl DrawnScenario {
         fn all<T>(&self, select: impl Fn(Duration, &Fault) -> Option<T>) -> Vec<T> {
             self.plan.faults.iter().filter_map(|it| select(it.at, &it.what)).collect()
         }
@@ -397,10 +406,10 @@ mod tests {
 
     type Make = fn(&Scenarios<'_>, &mut Rng, Duration, &mut PlanLines);
 
-    /// Makes a scenario for each of many plans with three voters or more. The second machine may be
-    /// damaged. Checks that the lines are valid in a plan, and use only the clients reserved for
-    /// scenarios.
-    fn draw(damages: bool, make: Make) -> Vec<Drawn> {
+    /// Makes a scenario for each of many plans with three voters or more. Damage is allowed only on
+    /// the second machine. Checks that the lines are valid in a plan, and use only the clients
+    /// reserved for scenarios.
+    fn draw(damages: bool, make: Make) -> Vec<DrawnScenario> {
         let plans = (0..90).map(generate).filter(|plan| 3 <= plan.voters);
         let drawn = plans.map(|plan| {
             let mut plan = Plan { faults: Vec::new(), ops: Vec::new(), ..plan };
@@ -419,9 +428,9 @@ mod tests {
                 assert!(number < CLIENTS && what.key == FIRST_KEY + u16::from(number));
                 assert!(what.via.is_none_or(|via| via.0 < plan.machine_count()));
             }
-            Drawn { at, timeout, plan }
+            DrawnScenario { at, timeout, plan }
         });
-        let drawn: Vec<Drawn> = drawn.collect();
+        let drawn: Vec<DrawnScenario> = drawn.collect();
         assert!(30 < drawn.len());
         drawn
     }
@@ -464,8 +473,9 @@ mod tests {
                 assert!(from == scenario.at && scenario.timeout * 4 <= until - from);
                 for machine in scenario.plan.machines() {
                     let taken = scenario.all(|at, it| {
-                        let whose = *it == Fault::Snapshot { target: Target::Machine(machine) };
-                        (whose && from < at && at < until).then_some(())
+                        let is_of_machine =
+                            *it == Fault::Snapshot { target: Target::Machine(machine) };
+                        (is_of_machine && from < at && at < until).then_some(())
                     });
                     assert_eq!(taken.len(), 2);
                 }
@@ -558,7 +568,7 @@ mod tests {
 
     #[test]
     fn scenarios_damage_only_the_allowed_disks() {
-        let made = |damages| {
+        let rot_targets = |damages| {
             let plan = Plan { voters: 3, learners: 0, ..generate(1) };
             let scenarios =
                 Scenarios { plan: &plan, damageable: [DAMAGEABLE].into_iter().collect(), damages };
@@ -570,8 +580,8 @@ mod tests {
             });
             rots.collect::<Vec<Target>>()
         };
-        assert!(made(false).is_empty());
-        let rots = made(true);
+        assert!(rot_targets(false).is_empty());
+        let rots = rot_targets(true);
         assert!(!rots.is_empty() && rots.iter().all(|it| *it == Target::Machine(Machine(1))));
     }
 }

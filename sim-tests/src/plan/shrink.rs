@@ -69,16 +69,16 @@ struct Best {
     ended: Duration,
 }
 
-struct Shrinker<Run, Over> {
+struct Shrinker<Run, IsTimeUp> {
     run: Run,
-    is_time_up: Over,
+    is_time_up: IsTimeUp,
     runs: u64,
 }
 
-impl<Run, Over> Shrinker<Run, Over>
+impl<Run, IsTimeUp> Shrinker<Run, IsTimeUp>
 where
     Run: FnMut(&Plan) -> (Option<Violation>, Duration),
-    Over: FnMut() -> bool,
+    IsTimeUp: FnMut() -> bool,
 {
     /// Replaces the best plan by `candidate` if `candidate` breaks the same rule, with the current
     /// seed or one of the next few seeds. Returns whether the plan was replaced.
@@ -117,9 +117,10 @@ where
                 let faults = plan.faults.iter().map(|it| it.at);
                 faults.chain(plan.ops.iter().map(|it| it.at)).max().unwrap_or_default()
             };
-            for after in [1, 100, 2_000, 10_000] {
+            for after_ms in [1, 100, 2_000, 10_000] {
                 let mut plan = best.plan.clone();
-                plan.fault_phase = plan.fault_phase.min(last(&plan) + Duration::from_millis(after));
+                plan.fault_phase =
+                    plan.fault_phase.min(last(&plan) + Duration::from_millis(after_ms));
                 if self.attempt(best, plan) {
                     return;
                 }
@@ -129,15 +130,15 @@ where
 
     /// Removes everything long before the failure, and moves the rest to the beginning.
     fn cut_start(&mut self, best: &mut Best) {
-        for (part, of) in [(15, 16), (7, 8), (3, 4), (1, 2), (1, 4)] {
-            let by = best.ended * part / of;
+        for (part, whole) in [(15, 16), (7, 8), (3, 4), (1, 2), (1, 4)] {
+            let cut_at = best.ended * part / whole;
             let mut plan = best.plan.clone();
-            plan.faults.retain(|it| by <= it.at);
-            plan.ops.retain(|it| by <= it.at);
-            plan.faults.iter_mut().for_each(|it| it.at -= by);
-            plan.ops.iter_mut().for_each(|it| it.at -= by);
-            // The first election needs some time.
-            plan.fault_phase = plan.fault_phase.saturating_sub(by) + Duration::from_secs(3);
+            plan.faults.retain(|it| cut_at <= it.at);
+            plan.ops.retain(|it| cut_at <= it.at);
+            plan.faults.iter_mut().for_each(|it| it.at -= cut_at);
+            plan.ops.iter_mut().for_each(|it| it.at -= cut_at);
+            // Add three seconds, because the shortened run has to elect its first leader.
+            plan.fault_phase = plan.fault_phase.saturating_sub(cut_at) + Duration::from_secs(3);
             if self.attempt(best, plan) {
                 return;
             }
@@ -187,7 +188,7 @@ where
         for change in changes {
             let mut plan = best.plan.clone();
             change(&mut plan);
-            // A line may name a machine or a cluster that is gone now.
+            // Skip the candidate if a line names a machine or cluster that the change removed.
             if plan.validation_error().is_none() {
                 self.attempt(best, plan);
             }
@@ -197,8 +198,8 @@ where
     /// Reduces durations and sizes.
     fn reduce_numbers(&mut self, best: &mut Best) {
         for fault in 0..best.plan.faults.len() {
-            let mut values = 0;
-            best.plan.faults[fault].what.edited(|_| values += 1);
+            let mut value_count = 0;
+            best.plan.faults[fault].what.edited(|_| value_count += 1);
             let mut edit = |edit: &mut dyn FnMut(&mut Value)| {
                 let mut plan = best.plan.clone();
                 plan.faults[fault].what = plan.faults[fault].what.edited(edit);
@@ -211,8 +212,8 @@ where
                     }
                 });
             }
-            for chosen in 0..values {
-                let mut places = 0..values;
+            for chosen in 0..value_count {
+                let mut places = 0..value_count;
                 edit(&mut |value| {
                     if places.next() == Some(chosen) {
                         *value = smallest(value);
@@ -276,7 +277,7 @@ mod tests {
         (found, plan.fault_phase)
     }
 
-    fn failing() -> Plan {
+    fn failing_plan() -> Plan {
         (0..)
             .map(generate)
             .find(|plan| fake_run(plan).0.expect("every fake run fails").rule == Rule::I6)
@@ -285,7 +286,7 @@ mod tests {
 
     #[test]
     fn lines_that_do_not_matter_are_removed() {
-        let shrunk = shrink(&failing(), fake_run, || false).expect("the plan fails");
+        let shrunk = shrink(&failing_plan(), fake_run, || false).expect("the plan fails");
         assert_eq!(shrunk.violation.rule, Rule::I6);
         assert_eq!((shrunk.plan.faults.len(), shrunk.plan.ops.len()), (1, 2));
         assert_eq!(shrunk.plan.settings, Settings::default());
@@ -297,19 +298,19 @@ mod tests {
 
     #[test]
     fn a_plan_that_does_not_fail_is_not_shrunk() {
-        let fine = |_: &Plan| (None, Duration::from_secs(1));
-        assert!(shrink(&generate(1), fine, || false).is_none());
+        let passing_run = |_: &Plan| (None, Duration::from_secs(1));
+        assert!(shrink(&generate(1), passing_run, || false).is_none());
     }
 
     /// The plan that is returned when time is over still fails.
     #[test]
     fn shrinking_stops_when_time_is_over() {
         let mut left = 20;
-        let over = || {
+        let time_is_up = || {
             left -= 1;
             left <= 0
         };
-        let shrunk = shrink(&failing(), fake_run, over).expect("the plan fails");
+        let shrunk = shrink(&failing_plan(), fake_run, time_is_up).expect("the plan fails");
         assert_eq!(fake_run(&shrunk.plan).0.expect("the shrunk plan fails").rule, Rule::I6);
         assert!(shrunk.runs <= 21);
     }

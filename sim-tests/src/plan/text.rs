@@ -71,10 +71,10 @@ impl FromStr for Plan {
             }
         }
         let plan: Plan = read(Value::Object(settings))?;
-        let is_one_cluster_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
+        let is_cluster_size_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
         let machines = u32::from(plan.clusters)
             * (u32::from(plan.voters) + u32::from(plan.learners) + u32::from(plan.spares));
-        if !is_one_cluster_valid || !(1..=CLUSTERS_MAX).contains(&plan.clusters) {
+        if !is_cluster_size_valid || !(1..=CLUSTERS_MAX).contains(&plan.clusters) {
             return Err(format!(
                 "a plan needs 1 to {CLUSTERS_MAX} clusters of 1 to 7 voters and 0 to 2 learners"
             ));
@@ -199,7 +199,7 @@ mod tests {
         }
     }
 
-    /// Includes faults that are never generated.
+    /// The cases include faults that `generate` never produces.
     #[test]
     fn every_kind_of_fault_survives_a_round_trip() {
         let lines = [

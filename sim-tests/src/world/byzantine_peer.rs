@@ -1,8 +1,8 @@
 //! Messages of a peer that breaks the protocol. They have the right cluster and version, but no
 //! correct node sends them.
 //!
-//! All of them are messages that the receiver can recognize as invalid. Raft has to trust its peers
-//! in other respects: no receiver can notice a peer that votes twice or acknowledges entries it has
+//! The receiver can recognize each of these messages as invalid. Raft has to trust its peers in
+//! other respects: no receiver can notice a peer that votes twice or acknowledges entries it has
 //! not synced.
 
 use bytes::Bytes;
@@ -49,7 +49,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
                 *prev = conflicting_position(raft, message.term)?;
                 entries.clear();
             }
-            // Terms go back from one entry to the next.
+            // The last entry gets a lower term than the entry before the append.
             1 => {
                 let last = entries.last_mut()?;
                 last.position.term = Term(prev.term.0.checked_sub(1)?);
@@ -63,7 +63,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
             }
         },
         // The leader gets an append from a second leader of its term.
-        Body::AppendReply { .. } if leads(raft, message.term) && rng.coin() => {
+        Body::AppendReply { .. } if is_leader_of(raft, message.term) && rng.coin() => {
             let prev = LogPosition::ORIGIN;
             invalid.body = Body::Append { prev, entries: Vec::new(), commit: Index::ZERO };
         }
@@ -122,12 +122,13 @@ fn conflicting_position(raft: &Raft, term: Term) -> Option<LogPosition> {
     is_possible.then_some(LogPosition::new(index, other))
 }
 
+/// A member that is neither the sender nor the receiver; `NO_MEMBER` if there is none.
 fn other_member(message: &Message, raft: &Raft) -> NodeId {
     let mut members = raft.log().membership().members().map(|(id, _)| id);
     members.find(|id| *id != message.from && *id != message.to).unwrap_or(NO_MEMBER)
 }
 
-fn leads(raft: &Raft, term: Term) -> bool {
+fn is_leader_of(raft: &Raft, term: Term) -> bool {
     raft.role_name() == RoleName::Leader && raft.term() == term
 }
 

@@ -16,7 +16,7 @@ pub(super) enum Caller {
     Client(u8, OpId),
     /// Another node that forwarded the request, and the call there that waits for the answer.
     Node(Machine, CallId),
-    /// The operator who assigns keys to this cluster.
+    /// The operator who sends this cluster its first shard map.
     Operator(Cluster),
     /// An operator's task, such as changing the shard map. The id identifies the step of the task
     /// that waits for the answer.

@@ -27,7 +27,7 @@ pub(super) struct OpenOp<A: App> {
     pub(super) connections_refused: u8,
     /// How many times the client was redirected to another cluster.
     pub(super) redirects: u8,
-    /// How many times the request was sent again although it may have been carried out.
+    /// How many times the request was retried after an attempt with an unknown outcome.
     pub(super) repeats: u8,
     /// When the client gives up waiting for its latest attempt.
     pub(super) gives_up_at: Time,
@@ -41,7 +41,7 @@ pub(super) enum Response<A: App> {
     Answer(A::Answer, LogIndex),
     /// The connection broke after the request had been sent.
     ConnectionBroken,
-    /// No process listens there. Nothing was sent.
+    /// No process listens on the target machine, so the request was not sent.
     ConnectionRefused,
 }
 

@@ -1,5 +1,5 @@
-//! The monotonic clock of a machine. It may run too fast or too slow. "World time" is the
-//! simulator's exact global time. Wall clocks are not simulated, because no node reads one.
+//! The monotonic clock of a machine. It can drift, that is, run too fast or too slow. "World time"
+//! is the simulator's exact global time. Wall clocks are not simulated, because no node reads one.
 
 use raft_core::types::Time;
 
@@ -33,8 +33,8 @@ impl Clock {
             return Time(self.local + (now.0 - self.world));
         }
         // Whole millions and the rest are scaled separately, so that 64 bits are enough.
-        let (passed, speed) = (now.0 - self.world, self.speed());
-        Time(self.local + passed / MILLION * speed + passed % MILLION * speed / MILLION)
+        let (elapsed, speed) = (now.0 - self.world, self.speed());
+        Time(self.local + elapsed / MILLION * speed + elapsed % MILLION * speed / MILLION)
     }
 
     /// The earliest world time at which the clock shows `local` or more. If the clock reached
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_met_at_the_first_moment_and_not_before() {
+    fn world_time_is_the_first_moment_at_which_the_clock_shows_a_time() {
         for ppm in [-100_000, -7, 0, 13, 100_000] {
             let mut clock = Clock::new(Time(5_000), ppm);
             clock.set_drift(Time(1_000), ppm / 2);

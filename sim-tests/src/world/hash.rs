@@ -13,7 +13,8 @@ impl RunHash {
         self.b = (self.b.rotate_left(17) ^ y).wrapping_mul(0xd6e8_feb8_6659_fd93) ^ x;
     }
 
-    /// Adds an encoded message. It begins with its length and a checksum of all its other bytes.
+    /// Adds an encoded message. Its first eight bytes are enough, because they hold its length and
+    /// a checksum of all its other bytes.
     pub(super) fn add_frame(&mut self, frame: &[u8]) {
         let prefix = frame.first_chunk().expect("a frame has a length and a checksum");
         self.add(u64::from_le_bytes(*prefix), 0);

@@ -55,17 +55,17 @@ pub(super) struct Host<A: App> {
     pub(super) paused_until: Time,
     /// When the last of the current disk calls ends.
     pub(super) disk_busy_until: Time,
-    pub(super) faults: LastingFaults,
+    pub(super) faults: FaultEffects,
     /// The last time at which a full-disk fault left no space for the log.
     pub(super) log_last_full_at: Option<Time>,
-    /// The disk was damaged, so the node is not required to recover.
+    /// Whether the disk was damaged. If so, the node is not required to recover.
     pub(super) damaged: bool,
     /// How the process is started.
     pub(super) flags: StartFlags,
-    /// The process is started with an alias (a second host name) as its address.
+    /// Whether the process is started with an alias (a second host name) as its address.
     pub(super) has_alias: bool,
     /// How many times the disk was replaced by an empty one.
-    pub(super) wipes: u64,
+    pub(super) wipe_count: u64,
     /// The random stream for durations and seeds of this machine.
     pub(super) rng: Rng,
 }
@@ -75,7 +75,7 @@ pub(super) struct Host<A: App> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartFlags {
     /// The process is not started: no operator has added this machine to a cluster yet.
-    Unused,
+    NotStarted,
     /// With `--peers`: the machines that form the cluster.
     Peers,
     /// With `--join`, plus `--learner` if `votes` is false.
@@ -84,7 +84,7 @@ pub(super) enum StartFlags {
 
 /// The combined effects of the faults that are currently active on a machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct LastingFaults {
+pub(super) struct FaultEffects {
     pub(super) is_disk_full: bool,
     /// Files of this kind can still be written while the disk is full.
     pub(super) room_for: Option<FileKind>,
@@ -116,13 +116,13 @@ pub(super) enum Process<A: App> {
 pub(super) struct FormingProcess {
     pub(super) dir: DataDir,
     pub(super) bootstrap: Bootstrap,
-    /// The agreed membership, while it is being written.
+    /// The decision to form, adopt or join a cluster, while it is being written to the disk.
     pub(super) decided: Option<BootstrapDecision>,
     /// The earliest scheduled wake-up of `bootstrap`.
     pub(super) wake_at: Time,
     pub(super) candidate_cluster: CandidateCluster,
     /// When the process last asked to be added to a cluster; 0 if never.
-    pub(super) asked_at: Time,
+    pub(super) admission_requested_at: Time,
 }
 
 impl FormingProcess {
@@ -170,6 +170,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) remover: FileRemover,
     pub(super) snapshots: SnapshotStore,
     pub(super) snapshot_job: Option<SnapshotJob>,
+    /// Reads parts of snapshot files for `read_jobs`.
     pub(super) pieces: PieceReader,
     pub(super) read_jobs: VecDeque<ReadJob>,
     /// The last id given to a proposal, a read or an admin request.
@@ -185,7 +186,7 @@ pub(super) struct RunningNode<A: App> {
     /// The values that `note_membership` last saw, so that it can skip unchanged ones: the position
     /// of the newest membership in the log, the term of the last committed entry, and whether that
     /// membership is committed.
-    pub(super) noted_membership: ((LogPosition, Term), bool),
+    pub(super) last_seen_membership: ((LogPosition, Term), bool),
     /// Set while an operator is stopping the node: how long the node will stay down.
     pub(super) restart_after: Option<Duration>,
     /// Set during an orderly stop: the node takes no new requests, and exits by this time.
@@ -209,7 +210,7 @@ pub(super) struct LogThread {
     pub(super) queued: Vec<Write>,
     /// The writes of the storage call in progress; `None` if the thread is idle.
     pub(super) writing: Option<Vec<Write>>,
-    /// The attempt to make a new segment has ended since the log thread last ran.
+    /// Whether an attempt to create a segment has ended since the log thread last ran.
     pub(super) segment_job_ended: bool,
     /// The earliest scheduled wake-up.
     pub(super) wake_at: Option<Time>,
@@ -220,9 +221,10 @@ pub(super) struct SnapshotJob {
     pub(super) membership: Membership,
     pub(super) source: Box<dyn SnapshotSource>,
     pub(super) writer: Option<SnapshotWriter>,
-    /// Hashes the pieces, like [`whole_digest`](crate::app::whole_digest).
+    /// Hashes the pieces (the byte strings that `source` produces), like
+    /// [`whole_digest`](crate::app::whole_digest).
     pub(super) hasher: XxHash64,
-    /// All pieces are written. Only the footer is missing.
+    /// Whether all pieces of the state are written, so that only the file's footer is missing.
     pub(super) is_complete: bool,
 }
 
@@ -244,12 +246,12 @@ impl<A: App> Host<A> {
             process: Process::Down,
             paused_until: Time(0),
             disk_busy_until: Time(0),
-            faults: LastingFaults::default(),
+            faults: FaultEffects::default(),
             log_last_full_at: None,
             damaged: false,
             flags: StartFlags::Peers,
             has_alias: false,
-            wipes: 0,
+            wipe_count: 0,
             rng,
         }
     }
@@ -279,7 +281,7 @@ impl<A: App> Host<A> {
     }
 }
 
-impl LastingFaults {
+impl FaultEffects {
     /// Whether there is no space for the log.
     pub(super) fn is_log_full(&self) -> bool {
         self.is_disk_full && self.room_for.is_none_or(|kind| kind == FileKind::Snapshot)
@@ -302,6 +304,7 @@ impl<A: App> RunningNode<A> {
         self.last_id
     }
 
+    /// The facts about this node that request handling needs, such as the current leader.
     pub(super) fn view(&self, me: NodeId) -> NodeView {
         let raft = self.replica.raft();
         NodeView {

@@ -1,5 +1,5 @@
-//! Tracks the memberships that may be in force in a cluster, to decide which nodes the cluster can
-//! lose while keeping a quorum in every one of these memberships.
+//! Tracks the memberships that might be in force in a cluster. The simulator uses them to decide
+//! which nodes the cluster can lose: a quorum has to remain in each of these memberships.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ impl Memberships {
         self.by_position.is_empty()
     }
 
-    /// The only possible membership; `None` if there are several, or none.
+    /// The cluster's membership, if exactly one is possible; `None` if there are several, or none.
     pub(super) fn only(&self) -> Option<&Membership> {
         let mut all = self.by_position.values();
         all.next().filter(|_| all.next().is_none())
@@ -73,11 +73,12 @@ impl Memberships {
         voters
     }
 
-    /// Whether the nodes for which `serves` is true form a quorum in every possible membership.
-    pub(super) fn have_quorum(&self, serves: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether the nodes for which `is_available` is true form a quorum in every possible
+    /// membership.
+    pub(super) fn have_quorum(&self, is_available: impl Fn(NodeId) -> bool) -> bool {
         self.by_position.values().all(|membership| {
             [membership.voters(), membership.outgoing()].into_iter().all(|voters| {
-                let serving = voters.iter().filter(|id| serves(**id)).count();
+                let serving = voters.iter().filter(|id| is_available(**id)).count();
                 voters.is_empty() || voters.len() / 2 < serving
             })
         })
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn every_membership_that_may_be_committed_counts() {
+    fn an_uncommitted_membership_counts_until_it_cannot_commit() {
         let mut memberships = Memberships::default();
         memberships.note(at(1, 1), &voters(&[1, 2, 3]), at(5, 1));
         assert!(memberships.can_survive(|id| id == NodeId(3), None));

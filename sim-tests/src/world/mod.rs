@@ -48,12 +48,12 @@ use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
 use call::{ActiveCall, CallId};
 use client::Client;
-use events::{Calm, Recovery};
+use events::{CalmPeriod, Recovery};
 use hash::RunHash;
 use host::{AppWork, Host, StartFlags};
 use memberships::Memberships;
 use network::Network;
-use node_config::{fresh_id, machine_of_node, storage_options};
+use node_config::{machine_of_node, node_id_for, storage_options};
 use packet::Packet;
 use queue::{Event, ProcessEvent, Queue};
 use task::ActiveTask;
@@ -62,7 +62,7 @@ use view::WorldView;
 pub struct World<A: App> {
     plan: Plan,
     /// Whether replicas describe each of their decisions, and all observers see all events.
-    traced: bool,
+    is_traced: bool,
     now: Time,
     queue: Queue,
     hosts: PerMachine<Host<A>>,
@@ -86,16 +86,17 @@ pub struct World<A: App> {
     /// The indexes in `plan.faults` of the triggered faults that are waiting for a process to reach
     /// a certain state.
     triggers: Vec<usize>,
-    /// The machines that have applied commands since `triggers` was last checked.
-    machines_that_applied: MachineSet,
+    /// The machines that have applied commands since `triggers` was last checked. Only on these can
+    /// a slot move have reached a new step.
+    machines_with_new_commands: MachineSet,
     /// For each node and cluster id: when the node last answered that it would form that cluster.
     agreed_at: BTreeMap<(NodeId, ClusterId), Time>,
     /// For each cluster: the memberships that may be in force.
     memberships: Vec<Memberships>,
-    /// One element for each cluster.
+    /// For each cluster: its number of elections and its commit index.
     progress: Vec<ClusterProgress>,
     /// For each cluster: the current period without faults; `None` while something is wrong.
-    calm: Vec<Option<Calm>>,
+    calm: Vec<Option<CalmPeriod>>,
     phase: Phase,
     /// The random generator for delays of clients, and for all choices that have no generator of
     /// their own.
@@ -120,8 +121,9 @@ struct ClusterProgress {
     elections: u64,
     /// The highest commit index of any node.
     committed: u64,
-    /// Whether the cluster knows which keys it owns. Only used in plans with several clusters.
-    knows_its_keys: bool,
+    /// Whether the cluster has received its first shard map. Only used in plans with several
+    /// clusters.
+    has_shard_map: bool,
 }
 
 enum Phase {
@@ -131,11 +133,11 @@ enum Phase {
     /// its members.
     Recovery(Vec<Recovery>),
     /// All clusters have recovered. All moves of slots between them have to end by the given time.
-    LastMoves(Time),
+    FinishingMoves(Time),
     Done,
 }
 
-/// A run that takes more events than this is stuck.
+/// A run that takes more events than this counts as stuck, and fails.
 const EVENTS_MAX: u64 = 50_000_000;
 
 impl<A: App> World<A> {
@@ -157,7 +159,7 @@ impl<A: App> World<A> {
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
         let clients = (0..=last_client.max(plan.clusters - 1)).map(|it| Machine(it % machines));
         World {
-            traced: false,
+            is_traced: false,
             now: Time(0),
             queue: Queue::new(stream("ties", 0)),
             hosts: hosts.collect(),
@@ -171,7 +173,7 @@ impl<A: App> World<A> {
             free_packets: Vec::new(),
             active_faults: vec![None; plan.faults.len()],
             triggers: Vec::new(),
-            machines_that_applied: MachineSet::default(),
+            machines_with_new_commands: MachineSet::default(),
             agreed_at: BTreeMap::new(),
             memberships: plan.clusters().map(|_| Memberships::default()).collect(),
             progress: vec![ClusterProgress::default(); plan.clusters.into()],
@@ -199,7 +201,7 @@ impl<A: App> World<A> {
     /// Lets every replica describe each decision ([`MachineEvent::Note`]). This does not change the
     /// run.
     pub fn enable_tracing(&mut self) {
-        self.traced = true;
+        self.is_traced = true;
     }
 
     /// Runs the plan to its end or to the first broken rule. A panic is a broken rule.
@@ -251,11 +253,11 @@ impl<A: App> World<A> {
             self.plan.clusters().for_each(|cluster| self.form_cluster(cluster));
         }
         for machine in self.plan.clusters().flat_map(|it| self.plan.spares_of(it)) {
-            self.hosts[machine].flags = StartFlags::Unused;
+            self.hosts[machine].flags = StartFlags::NotStarted;
         }
         for machine in self.plan.machines() {
             let after = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
-            self.schedule_on(machine, after, ProcessEvent::Start);
+            self.schedule_after(machine, after, ProcessEvent::Start);
         }
         let faults = (0..).zip(&self.plan.faults);
         self.queue
@@ -263,7 +265,7 @@ impl<A: App> World<A> {
         let ops = (0..).zip(&self.plan.ops);
         self.queue.push_planned(ops.map(|(line, op)| (Time(0) + op.at, Event::Op(line))));
         self.queue.push(Time(0) + self.plan.fault_phase, Event::EndOfFaultPhase);
-        self.queue.push(Time(0), Event::CheckHealing);
+        self.queue.push(Time(0), Event::CheckBetweenFaults);
         self.queue.push(Time(0), Event::Upkeep);
         if 1 < self.plan.clusters {
             self.queue.push(Time(0), Event::AssignKeys);
@@ -274,7 +276,7 @@ impl<A: App> World<A> {
     fn form_cluster(&mut self, cluster: Cluster) {
         let mut dirs = Vec::new();
         for machine in self.plan.initial_members_of(cluster) {
-            let dir = self.hosts[machine].open_dir(machine, fresh_id(machine, 0));
+            let dir = self.hosts[machine].open_dir(machine, node_id_for(machine, 0));
             dirs.push((machine, dir.expect("a new disk does not fail")));
         }
         let member = |(machine, dir): &(Machine, DataDir)| {
@@ -283,9 +285,10 @@ impl<A: App> World<A> {
         };
         let members: BTreeMap<NodeId, Member> = dirs.iter().map(member).collect();
         let voters =
-            self.plan.initial_voters_of(cluster).map(|it| NodeId(fresh_id(it, 0))).collect();
+            self.plan.initial_voters_of(cluster).map(|it| NodeId(node_id_for(it, 0))).collect();
         let learners = self.plan.initial_learners_of(cluster);
-        let learners = learners.map(|it| (NodeId(fresh_id(it, 0)), LearnerGoal::Reader)).collect();
+        let learners =
+            learners.map(|it| (NodeId(node_id_for(it, 0)), LearnerGoal::Reader)).collect();
         let membership = Membership::new(members, voters, Default::default(), learners)
             .expect("every machine is a voter or a learner");
         for (machine, mut dir) in dirs {
@@ -312,7 +315,7 @@ impl<A: App> World<A> {
                 self.handle_process_event(machine, what);
             }
             Event::PacketArrived(number) => self.deliver_packet(number),
-            Event::Op(line) if is_fault_phase && self.clusters_know_their_keys() => {
+            Event::Op(line) if is_fault_phase && self.all_clusters_have_shard_map() => {
                 self.enqueue_op(self.plan.ops[line as usize].what)
             }
             Event::Fault(line) if is_fault_phase => self.inject_fault(line as usize),
@@ -323,7 +326,7 @@ impl<A: App> World<A> {
             Event::ToggleCut(line) => self.toggle_cut(line as usize),
             Event::EndOfFaultPhase => self.end_faults(),
             Event::CheckLiveness => self.check_liveness(),
-            Event::CheckHealing => self.check_healing(),
+            Event::CheckBetweenFaults => self.check_between_faults(),
             Event::AssignKeys => self.assign_keys(),
             Event::Upkeep => self.run_upkeep(),
             Event::Task(step) => self.step_task(step),
@@ -369,7 +372,7 @@ impl<A: App> World<A> {
         self.hosts[machine].clock.read(self.now)
     }
 
-    /// The machine of a node, if the plan has it. A message may name a node that does not exist.
+    /// The machine of a node, if the plan has it. A message might name a node that does not exist.
     fn machine_of_node(&self, node: NodeId) -> Option<Machine> {
         machine_of_node(node).filter(|machine| machine.0 < self.plan.machine_count())
     }
@@ -378,12 +381,13 @@ impl<A: App> World<A> {
         self.queue.push(self.now + after, event);
     }
 
-    /// Schedules an event of the process that runs on this machine now.
-    fn schedule_on(&mut self, machine: Machine, after: Duration, what: ProcessEvent) {
+    /// Schedules an event for this machine's current process, after the given delay. The event is
+    /// ignored if that process has ended by then.
+    fn schedule_after(&mut self, machine: Machine, after: Duration, what: ProcessEvent) {
         self.schedule_at(machine, self.now + after, what);
     }
 
-    /// Like `schedule_on`, but at an absolute time. If `at` is [`Time::NEVER`], nothing is
+    /// Like `schedule_after`, but at an absolute time. If `at` is [`Time::NEVER`], nothing is
     /// scheduled.
     fn schedule_at(&mut self, machine: Machine, at: Time, what: ProcessEvent) {
         let incarnation = self.hosts[machine].incarnation;
@@ -391,7 +395,7 @@ impl<A: App> World<A> {
     }
 
     /// Shows an event to all observers. This function and the first steps of the built-in observers
-    /// are inlined, so that only the code for this kind of event remains at each call.
+    /// are inlined, so that each call site keeps only the code for its kind of event.
     #[inline(always)]
     fn emit(&mut self, event: TraceEvent<'_, A>) {
         let view = WorldView { plan: &self.plan, hosts: &self.hosts };
@@ -402,7 +406,7 @@ impl<A: App> World<A> {
         };
         record(self.invariants.observe(self.now, &event, &view));
         record(self.mark_detector.observe(self.now, &event, &view));
-        if self.traced || !event.is_replication_detail() {
+        if self.is_traced || !event.is_replication_detail() {
             for observer in &mut self.observers {
                 record(observer.observe(self.now, &event, &view));
             }

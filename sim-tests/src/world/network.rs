@@ -1,4 +1,4 @@
-//! The links between machines. They may be cut, and may lose, duplicate, delay and corrupt
+//! The links between machines. They can be cut, and can lose, duplicate, delay and corrupt
 //! messages.
 //!
 //! This module decides when each copy of a message arrives, or why it is lost. It never sees the
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_add_up_and_the_newest_quality_counts() {
+    fn a_link_is_cut_until_its_last_cut_ends_and_the_newest_quality_wins() {
         let mut it = network(2);
         let all = it.select(Links::All, |_| None);
         let lossy = LinkQuality { loss_ppm: 1_000_000, ..LinkQuality::GOOD };
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_wait_for_the_bandwidth_and_only_so_many_fit() {
+    fn a_slow_link_queues_messages_and_loses_them_when_the_queue_is_full() {
         let mut it = network(2);
         let all = it.select(Links::All, |_| None);
         let no_delay = (Duration::ZERO, Duration::ZERO);

@@ -14,11 +14,11 @@ pub(super) fn node_name(machine: Machine) -> String {
     format!("node{}", machine.0 + 1)
 }
 
-/// The "random" bits for the node id of the next data directory on this machine. The ids are unique
-/// in the simulation and easy to read: the last hex digit is the machine's number, counted from 1,
-/// and the other digits count the wipes of its disk.
-pub(super) fn fresh_id(machine: Machine, wipes: u64) -> u64 {
-    wipes << 4 | (u64::from(machine.0) + 1)
+/// The node id of the data directory on this machine after `wipe_count` disk wipes. A real node
+/// draws its id at random. These ids are unique in the simulation and easy to read: the last hex
+/// digit is the machine's number, counted from 1, and the other digits count the wipes of its disk.
+pub(super) fn node_id_for(machine: Machine, wipe_count: u64) -> u64 {
+    wipe_count << 4 | (u64::from(machine.0) + 1)
 }
 
 /// The machine on which this node id was created. `None` if the last hex digit of the id is not a

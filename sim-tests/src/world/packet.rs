@@ -12,8 +12,8 @@ use crate::app::{App, OpId};
 use crate::observers::trace::CopyId;
 use crate::plan::Machine;
 
-/// Most packets are frames. The large fields of the others are boxed, so that packets are cheap to
-/// move.
+/// A packet in flight. Most packets are `Frame`s. The large fields of the other variants are boxed,
+/// so that packets are cheap to move.
 pub(super) enum Packet<A: App> {
     /// An encoded message between replicas. `copy` tells the copies of a duplicated message apart.
     Frame { copy: CopyId, from: Machine, to: Machine, sent: Time, frame: BytesMut },
@@ -49,7 +49,7 @@ pub(super) enum Packet<A: App> {
         call: CallId,
         from: Machine,
         to: Machine,
-        /// The leader that must serve the request, or `None` if any node on machine `to` may.
+        /// The leader that must serve the request, or `None` if any node on machine `to` will do.
         node: Option<NodeId>,
         request: Box<A::Request>,
         /// How many times the request has been forwarded, including this time.

@@ -35,19 +35,19 @@ pub(super) enum Event {
     /// Time to check whether the clusters serve again, after the fault phase has ended.
     CheckLiveness,
     /// Time to check, between two faults, whether the clusters have recovered from the last one.
-    CheckHealing,
-    /// Time to tell the clusters which keys they own, if they do not know that yet.
+    CheckBetweenFaults,
+    /// Time to send the first shard map to the clusters that do not have it yet.
     AssignKeys,
     /// Time for the leaders to propose maintenance commands, such as ending expired leases.
     Upkeep,
-    /// The task step with this id has a result, or has timed out.
+    /// A request of a background task, such as moving slots, was answered or has timed out.
     Task(CallId),
     /// Time to check whether all moves of slots between the clusters have ended.
     CheckMoves,
 }
 
-/// An event of one process. [`Event::code`] puts the discriminant into the hash of the run. The
-/// gaps in the numbering are the codes of the other `Event` variants.
+/// An event of one process. The numbers are the codes that go into the hash of the run. The missing
+/// numbers belong to other events; see [`Event::code`].
 ///
 /// Simulated work of a thread or a disk takes effect at the event that marks its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl Event {
             Event::ToggleCut(line) => (17, line),
             Event::EndOfFaultPhase => (18, 0),
             Event::CheckLiveness => (19, 0),
-            Event::CheckHealing => (24, 0),
+            Event::CheckBetweenFaults => (24, 0),
             Event::AssignKeys => (21, 0),
             Event::Upkeep => (26, 0),
             Event::Task(step) => (27, step.0 as u32),
@@ -108,13 +108,15 @@ impl Event {
     }
 }
 
-/// An event that is due within this time is expected to be among the next few.
+/// An event that is due within this time is probably among the next few, so it goes into
+/// `Queue::soon`.
 const SOON: Duration = Duration::from_millis(10);
 
-/// The events are kept in three lists, each sorted so that its earliest event is last. The list
-/// with the most traffic is very short, so this is faster than a heap.
+/// The events are kept in three lists, each sorted so that its earliest event is last. Most events
+/// pass through `soon`, which is very short, so this is faster than a heap.
 pub(super) struct Queue {
-    /// The events that were due [`SOON`] when they were scheduled: most packets and disk calls.
+    /// The events that were due within [`SOON`] when they were scheduled: most packets and disk
+    /// calls.
     soon: Vec<Scheduled>,
     /// The other events. There are hundreds, because each timeout stays until its time has come.
     later: Vec<Scheduled>,
@@ -179,7 +181,7 @@ impl Queue {
 
     fn schedule(&mut self, at: Time, event: Event) -> Scheduled {
         self.sequence += 1;
-        let within_time = self.tie_breaks.bits() << 32 | u64::from(self.sequence);
-        Scheduled { order: u128::from(at.0) << 64 | u128::from(within_time), event }
+        let order_at_same_time = self.tie_breaks.bits() << 32 | u64::from(self.sequence);
+        Scheduled { order: u128::from(at.0) << 64 | u128::from(order_at_same_time), event }
     }
 }

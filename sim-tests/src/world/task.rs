@@ -17,7 +17,7 @@ pub(super) struct ActiveTask<A: App> {
     /// The machine to which the last step sent a request, if any.
     pub(super) asked: Option<Machine>,
     /// The machines that answered successfully the last time this task asked them.
-    pub(super) reliable: MachineSet,
+    pub(super) responsive_machines: MachineSet,
 }
 
 /// Identifies one period of leadership: one process in one term.
@@ -30,7 +30,7 @@ pub(super) struct Leadership {
 
 impl<A: App> ActiveTask<A> {
     pub(super) fn new(task: Box<dyn Task<A>>, leader: Option<Leadership>) -> ActiveTask<A> {
-        let reliable = MachineSet::default();
-        ActiveTask { task, leader, input: TaskInput::Done, asked: None, reliable }
+        let responsive_machines = MachineSet::default();
+        ActiveTask { task, leader, input: TaskInput::Done, asked: None, responsive_machines }
     }
 }

@@ -8,6 +8,7 @@ use crate::rng::Rng;
 // Offsets in the file.
 const FORMAT_AT: usize = 8;
 const LENGTH_AT: usize = 12;
+/// The offset of the flag that is 1 if the node belongs to a cluster, and 0 otherwise.
 const FORMED_AT: usize = 24;
 const NAME_LENGTH_AT: usize = 28;
 const CLUSTER_AT: usize = 32;
@@ -18,7 +19,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
     match origin {
         // The caller copies a file from another disk.
         Origin::Machine(_) => return None,
-        // A node without a cluster has no cluster id.
+        // A node without a cluster has no cluster id that could be changed.
         Origin::Cluster if u32_at(&bytes, FORMED_AT) == 0 => return None,
         Origin::Cluster => bytes[CLUSTER_AT] ^= 0xff,
         Origin::Newer => {
@@ -35,7 +36,7 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
                 let length = u32_at(&bytes, LENGTH_AT);
                 set_u32(&mut bytes, LENGTH_AT, length - 1);
             }
-            // Not UTF-8.
+            // Make the node's name invalid UTF-8.
             3 => bytes[NAME_AT] = 0xff,
             // Truncate the file, so that the checksum directly follows the node id.
             4 => {

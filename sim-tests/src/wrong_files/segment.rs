@@ -1,8 +1,8 @@
 //! Makes wrong log segments with valid checksums.
 
 use raft_core::storage::format::{
-    BATCH_HEAD, PAGE, RECORD_HEAD, RecordKind, SegmentChecksum, read_batch_header, up_to_page,
-    up_to_sector, zero_sectors,
+    BATCH_HEADER_BYTES, PAGE, RECORD_HEADER_BYTES, RecordKind, SegmentChecksum, read_batch_header,
+    round_up_to_page, round_up_to_sector, zero_sectors,
 };
 
 use super::{crc_of, set_u32, set_u64, u32_at, u64_at, update_crc};
@@ -44,7 +44,7 @@ struct Batch {
 
 pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option<Vec<u8>> {
     match origin {
-        // The caller copies a file from another disk.
+        // There is nothing to forge: the caller copies a real file from the other machine.
         Origin::Machine(_) => return None,
         Origin::Cluster => bytes[CLUSTER_AT] ^= 0xff,
         Origin::Newer if rng.coin() => increment(&mut bytes, FORMAT_AT),
@@ -52,12 +52,12 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
         Origin::BuggyProgram => {
             let batches = batches(&bytes);
             if !batches.is_empty() && rng.below(8) != 0 {
-                // Choose the record kind first, so that rare kinds are hit too: most records are
-                // entries.
+                // Choose one of the six record kinds first, so that rare kinds are hit too: most
+                // records are entries.
                 let kind = rng.range(1..7) as u8;
-                let has =
+                let has_kind =
                     |batch: &&Batch| batch.records.iter().any(|it| bytes[batch.at + it] == kind);
-                let with_kind: Vec<&Batch> = batches.iter().filter(has).collect();
+                let with_kind: Vec<&Batch> = batches.iter().filter(has_kind).collect();
                 let batch =
                     if with_kind.is_empty() { rng.pick(&batches) } else { *rng.pick(&with_kind) };
                 make_inconsistent(&mut bytes, batch, kind, rng);
@@ -77,19 +77,19 @@ fn increment(bytes: &mut [u8], at: usize) {
 }
 
 fn batches(bytes: &[u8]) -> Vec<Batch> {
-    let salted = SegmentChecksum::new(u64_at(bytes, SALT_AT));
+    let segment_checksum = SegmentChecksum::new(u64_at(bytes, SALT_AT));
     let (mut batches, mut at) = (Vec::new(), PAGE);
     while at < bytes.len()
-        && let Ok(Some(header)) = read_batch_header(&salted, bytes, at as u64)
+        && let Ok(Some(header)) = read_batch_header(&segment_checksum, bytes, at as u64)
     {
         let length = header.length as usize;
-        let (mut records, mut record) = (Vec::new(), BATCH_HEAD);
+        let (mut records, mut record) = (Vec::new(), BATCH_HEADER_BYTES);
         while record < length {
             records.push(record);
-            record += RECORD_HEAD + u32_at(bytes, at + record + PAYLOAD_LENGTH_AT) as usize;
+            record += RECORD_HEADER_BYTES + u32_at(bytes, at + record + PAYLOAD_LENGTH_AT) as usize;
         }
         batches.push(Batch { at, sequence: header.sequence, length, records });
-        at += header.extent() as usize;
+        at += header.padded_length() as usize;
     }
     batches
 }
@@ -116,7 +116,7 @@ fn make_header_inconsistent(bytes: &mut [u8], batch: &Batch, rng: &mut Rng) -> u
     match rng.below(5) {
         0 => increment(bytes, at + RECORD_COUNT_AT),
         1 => increment(bytes, at + BATCH_SEQUENCE_AT),
-        2 => set_u64(bytes, at + BATCH_LENGTH_AT, BATCH_HEAD as u64 - 1),
+        2 => set_u64(bytes, at + BATCH_LENGTH_AT, BATCH_HEADER_BYTES as u64 - 1),
         3 => {
             // Claim five extra bytes, which are too few to hold another record.
             set_u64(bytes, at + BATCH_LENGTH_AT, length as u64 + 5);
@@ -124,7 +124,7 @@ fn make_header_inconsistent(bytes: &mut [u8], batch: &Batch, rng: &mut Rng) -> u
         }
         _ => {
             // Violate the rule that the rest of the batch's last page is zero.
-            let end = up_to_page(length as u64) as usize;
+            let end = round_up_to_page(length as u64) as usize;
             if length < end {
                 bytes[at + end - 1] = 1;
             } else {
@@ -146,7 +146,7 @@ fn make_record_inconsistent(
     let head = &mut bytes[batch.at + record..];
     let (payload, kind) = (u32_at(head, PAYLOAD_LENGTH_AT) as usize, head[KIND_AT]);
     match rng.below(8) {
-        // There is no kind 9.
+        // Use an unknown record kind.
         0 => head[KIND_AT] = 9,
         1 => set_u32(head, PAYLOAD_LENGTH_AT, 1 << 30),
         // Violate the rule that a close record is alone in its batch.
@@ -154,7 +154,7 @@ fn make_record_inconsistent(
         _ if is_kind(kind, RecordKind::Entry) => match rng.below(4) {
             0 => set_u64(head, INDEX_AT, u64::MAX),
             1 => head[SUB_KIND_AT] = 200,
-            // Becomes a truncation beyond the log's end.
+            // The record becomes a truncation beyond the log's end.
             2 => head[KIND_AT] = RecordKind::Truncate as u8,
             _ => increment(head, INDEX_AT),
         },
@@ -162,11 +162,11 @@ fn make_record_inconsistent(
         _ if is_kind(kind, RecordKind::HardState) && 0 < payload && is_last => {
             let cut = rng.range(1..8) as usize;
             set_u32(head, PAYLOAD_LENGTH_AT, (payload - cut) as u32);
-            head[RECORD_HEAD + payload - cut..RECORD_HEAD + payload].fill(0);
+            head[RECORD_HEADER_BYTES + payload - cut..RECORD_HEADER_BYTES + payload].fill(0);
             return cut;
         }
-        // The term goes back to 0. Skip the first batches, where 0 may be valid: a node that joins
-        // a cluster is still in term 0 before its third batch.
+        // The term goes back to 0. Skip the first three batches: a node that joins a cluster may
+        // still be in term 0 there.
         _ if is_kind(kind, RecordKind::HardState) && 3 < batch.sequence && rng.coin() => {
             set_u64(head, TERM_AT, 0);
         }
@@ -179,24 +179,25 @@ fn make_record_inconsistent(
         _ if is_kind(kind, RecordKind::SnapshotMark) => match rng.below(4) {
             0 => head[SUB_KIND_AT] = 7,
             1 => increment(head, INDEX_AT),
-            // A mark record (it notes a durable snapshot) repeats the index at the start of its
-            // payload. Make the two indexes differ.
-            2 => set_u64(head, RECORD_HEAD, 0),
+            // A snapshot mark (a record that registers a durable snapshot) repeats its index at the
+            // start of its payload. Make the two indexes differ.
+            2 => set_u64(head, RECORD_HEADER_BYTES, 0),
             // The indexes in the head and the payload agree, but no such entry exists.
             _ => {
                 set_u64(head, INDEX_AT, u64::MAX);
-                set_u64(head, RECORD_HEAD, u64::MAX);
+                set_u64(head, RECORD_HEADER_BYTES, u64::MAX);
             }
         },
         _ if is_kind(kind, RecordKind::State) => match rng.below(2) {
             // The first snapshot mark inside the state record claims to be longer than the record.
-            0 if 17 < payload => set_u32(head, RECORD_HEAD + 17, 1 << 30),
+            0 if 17 < payload => set_u32(head, RECORD_HEADER_BYTES + 17, 1 << 30),
             // Violate the rule that a segment begins with a state record.
             _ => head[KIND_AT] = RecordKind::SnapshotMark as u8,
         },
         _ => {
-            // A close record has no content to corrupt, so write a stray byte after its batch.
-            let after_batch = up_to_page(batch.length as u64) as usize - record;
+            // A close record (written at an orderly shutdown) has no content to corrupt, so write a
+            // stray byte after its batch.
+            let after_batch = round_up_to_page(batch.length as u64) as usize - record;
             match head.get_mut(after_batch) {
                 Some(byte) => *byte = 1,
                 None => head[KIND_AT] = 0,
@@ -215,12 +216,13 @@ fn update_record_crcs(bytes: &mut [u8], batch: &Batch, record: usize) {
     let salt = u64_at(bytes, SALT_AT).to_le_bytes();
     let place = [batch.sequence.to_le_bytes(), (record as u64).to_le_bytes()].concat();
     let head = &mut bytes[batch.at + record..];
-    let payload_end = RECORD_HEAD + u32_at(head, PAYLOAD_LENGTH_AT) as usize;
-    if let Some(payload) = head.get(RECORD_HEAD..payload_end) {
+    let payload_end = RECORD_HEADER_BYTES + u32_at(head, PAYLOAD_LENGTH_AT) as usize;
+    if let Some(payload) = head.get(RECORD_HEADER_BYTES..payload_end) {
         let crc = crc_of(&[&salt, &place, payload]);
         set_u32(head, PAYLOAD_CRC_AT, crc);
     }
-    let crc = crc_of(&[&salt, &place, &head[..RECORD_CRC_AT], &head[INDEX_AT..RECORD_HEAD]]);
+    let crc =
+        crc_of(&[&salt, &place, &head[..RECORD_CRC_AT], &head[INDEX_AT..RECORD_HEADER_BYTES]]);
     set_u32(head, RECORD_CRC_AT, crc);
 }
 
@@ -233,9 +235,9 @@ fn update_batch_header(bytes: &mut [u8], batch: &Batch, length: usize) {
     if length != batch.length {
         set_u64(header, BATCH_LENGTH_AT, length as u64);
     }
-    let sectors = (up_to_sector(length as u64) as usize).min(header.len());
+    let sectors = (round_up_to_sector(length as u64) as usize).min(header.len());
     let zero = zero_sectors(&header[..sectors]);
     set_u32(header, ZERO_SECTORS_AT, zero);
-    let crc = crc_of(&[&salt, &place, &header[BATCH_SEQUENCE_AT..BATCH_HEAD]]);
+    let crc = crc_of(&[&salt, &place, &header[BATCH_SEQUENCE_AT..BATCH_HEADER_BYTES]]);
     set_u32(header, BATCH_CRC_AT, crc);
 }

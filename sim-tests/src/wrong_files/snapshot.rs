@@ -58,6 +58,8 @@ pub(super) fn forge(mut bytes: Vec<u8>, origin: Origin, rng: &mut Rng) -> Option
 fn make_body_inconsistent(bytes: &mut [u8], header_length: usize, rng: &mut Rng) {
     let footer = bytes.len() - FOOTER_BYTES;
     let body = &mut bytes[header_length..];
+    // The pieces end and the footer begins at `end`. The footer has its checksum at offset 4, the
+    // number of pieces at 8, and the digest of the pieces at 16.
     let end = footer - header_length;
     let has_piece = 0 < end;
     match rng.below(5) {

@@ -43,7 +43,7 @@ pub struct Shape {
     pub operations_per_lost_answer: usize,
     /// One operation in this many is refused.
     pub operations_per_refusal: usize,
-    /// One operation in this many is a list, or a read that may be stale.
+    /// One operation in this many is a list, or a read that is allowed to be stale.
     pub operations_per_list_or_stale_read: usize,
     /// If set, one read in this many is replaced by a transaction.
     pub operations_per_transaction: Option<usize>,
@@ -65,7 +65,7 @@ struct HistoryMaker {
     past: Vec<(Index, Store)>,
     index: Index,
     now: u64,
-    /// Writes whose clients have given up. They may still take effect.
+    /// Writes whose clients have given up. These writes might still take effect.
     abandoned: Vec<Client>,
     /// The revisions that clients have seen. Conditional writes compare against these.
     revisions: Vec<u64>,
@@ -155,7 +155,7 @@ impl HistoryMaker {
             return Request::List { query, revision: None, level };
         }
         match rng.below(10) {
-            0..4 if shape.operations_per_transaction.is_some_and(|many| rng.one_in(many)) => {
+            0..4 if shape.operations_per_transaction.is_some_and(|n| rng.one_in(n)) => {
                 self.transaction(rng, shape, key, number).into_request()
             }
             0..4 => Request::Get { key, revision: None, level: ReadLevel::Linearizable },

@@ -59,7 +59,7 @@ pub enum CarpCommand {
     /// Set how much each cluster may send in a second while slots move
     Limit {
         /// A size such as 64MiB, or `off`
-        #[arg(value_name = "SIZE|off", value_parser = speed_limit)]
+        #[arg(value_name = "SIZE|off", value_parser = parse_speed_limit)]
         bytes_per_s: u64,
     },
     /// Suspend the moves
@@ -248,10 +248,10 @@ pub struct StatsArgs {
 #[derive(Debug, Parser)]
 pub struct NewArgs {
     /// A cluster and the URLs of its nodes, preferred ones first
-    #[arg(long = "member", value_name = "NAME=URL,...", required = true, value_parser = member_spec)]
+    #[arg(long = "member", value_name = "NAME=URL,...", required = true, value_parser = parse_member_spec)]
     pub members: Vec<MemberSpec>,
     /// The weight of a cluster [default: 1]
-    #[arg(long = "weight", value_name = "NAME=N", value_parser = weight_spec)]
+    #[arg(long = "weight", value_name = "NAME=N", value_parser = parse_weight_spec)]
     pub weights: Vec<WeightSpec>,
     /// The name of the shard map
     #[arg(long, default_value = "kv")]
@@ -294,13 +294,13 @@ pub enum DraftCommand {
         #[arg(required = true)]
         keys: Vec<String>,
         /// A member [default load factor: 1]
-        #[arg(long = "member", value_name = "NAME[=LOAD]", required = true, value_parser = load_spec)]
+        #[arg(long = "member", value_name = "NAME[=LOAD]", required = true, value_parser = parse_load_spec)]
         members: Vec<WeightSpec>,
     },
     /// Print the members in the draft's text format, the Proxy Array Membership Table
     Table {
         /// A member, named by host and port [default load factor: 1]
-        #[arg(long = "member", value_name = "HOST:PORT[=LOAD]", required = true, value_parser = load_spec)]
+        #[arg(long = "member", value_name = "HOST:PORT[=LOAD]", required = true, value_parser = parse_load_spec)]
         members: Vec<WeightSpec>,
         /// The name of the proxy array
         #[arg(long, default_value = "kv")]
@@ -310,7 +310,7 @@ pub enum DraftCommand {
 
 /// Parses a speed limit. `off` becomes 0, which the servers treat as no limit. A literal `0` is
 /// refused, because a user could expect it to pause the moves.
-fn speed_limit(text: &str) -> Result<u64, String> {
+fn parse_speed_limit(text: &str) -> Result<u64, String> {
     if text == "off" {
         return Ok(0);
     }
@@ -320,21 +320,21 @@ fn speed_limit(text: &str) -> Result<u64, String> {
     }
 }
 
-fn member_spec(text: &str) -> Result<MemberSpec, String> {
+fn parse_member_spec(text: &str) -> Result<MemberSpec, String> {
     let (name, urls) = text.split_once('=').ok_or("use the form NAME=URL,URL")?;
     let urls: Result<Vec<ServerUrl>, String> = urls.split(',').map(str::parse).collect();
     Ok(MemberSpec { name: name.to_owned(), urls: urls? })
 }
 
-fn weight_spec(text: &str) -> Result<WeightSpec, String> {
+fn parse_weight_spec(text: &str) -> Result<WeightSpec, String> {
     let (name, weight) = text.split_once('=').ok_or("use the form NAME=N, for example a=2")?;
     let weight = weight.parse().map_err(|_| format!("`{weight}` is not a whole number"))?;
     Ok(WeightSpec { name: name.to_owned(), weight })
 }
 
-fn load_spec(text: &str) -> Result<WeightSpec, String> {
+fn parse_load_spec(text: &str) -> Result<WeightSpec, String> {
     match text.contains('=') {
-        true => weight_spec(text),
+        true => parse_weight_spec(text),
         false => Ok(WeightSpec { name: text.to_owned(), weight: 1 }),
     }
 }
@@ -345,11 +345,11 @@ mod tests {
 
     #[test]
     fn member_arguments_are_parsed() {
-        let spec = member_spec("a=http://127.0.0.1:8001,127.0.0.1:8002").unwrap();
+        let spec = parse_member_spec("a=http://127.0.0.1:8001,127.0.0.1:8002").unwrap();
         assert_eq!((spec.name.as_str(), spec.urls.len()), ("a", 2));
-        assert!(member_spec("a").is_err() && member_spec("a=").is_err());
-        assert_eq!(load_spec("a:80=3").unwrap().weight, 3);
-        assert_eq!(load_spec("a:80").unwrap().weight, 1);
-        assert!(weight_spec("a").is_err() && weight_spec("a=-1").is_err());
+        assert!(parse_member_spec("a").is_err() && parse_member_spec("a=").is_err());
+        assert_eq!(parse_load_spec("a:80=3").unwrap().weight, 3);
+        assert_eq!(parse_load_spec("a:80").unwrap().weight, 1);
+        assert!(parse_weight_spec("a").is_err() && parse_weight_spec("a=-1").is_err());
     }
 }

@@ -20,6 +20,7 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// A prepared request to one server, for any key.
 pub struct Request {
     bytes: Vec<u8>,
+    /// The offset in `bytes` at which the digits of the key begin.
     digits_at: usize,
 }
 
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_where_its_head_says() {
+    fn the_lengths_of_head_and_body_are_parsed() {
         let head = |text: &str| Head::parse(text.as_bytes()).map_err(|error| error.to_string());
         let ok = Head { status: 200, body_length: 12 };
         assert_eq!(head("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n"), Ok(ok));

@@ -2,8 +2,8 @@
 //!
 //! `workload` runs the clients, `schedule` decides when their requests start (back to back, or at a
 //! fixed rate), `connection` sends the requests, and `results` collects latencies and errors. The
-//! program also measures its own processor time, because on the same machine it competes with the
-//! servers.
+//! program also measures its own processor time, because it competes for the processors with any
+//! servers on the same machine.
 
 mod connection;
 mod results;
@@ -49,23 +49,23 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
     if 0.0 < args.read_ratio && !args.no_fill {
         let workload =
             workload_of(session, &args, &targets, Schedule::once_per_key(args.keys), 0.0);
-        let filled = run(session, workload, FILL_CLIENTS_MIN.max(clients)).await?;
-        require_success(&filled.results)?;
-        let (written, took) = (filled.results.writes.count(), short_duration(filled.took));
-        session.note(match filled.results.failures() {
+        let fill_run = run(session, workload, FILL_CLIENTS_MIN.max(clients)).await?;
+        require_success(&fill_run.results)?;
+        let (written, took) = (fill_run.results.writes.count(), short_duration(fill_run.took));
+        session.note(match fill_run.results.failures() {
             0 => format!("wrote {written} keys in {took}"),
             failed => format!("wrote {written} keys in {took}; {failed} writes failed"),
         });
     }
-    let length = Duration::from_secs_f64(args.seconds);
+    let duration = Duration::from_secs_f64(args.seconds);
     let schedule = match args.rate {
-        Some(rate) => Schedule::open(rate, length),
-        None => Schedule::closed(length),
+        Some(rate) => Schedule::open(rate, duration),
+        None => Schedule::closed(duration),
     };
     let workload = workload_of(session, &args, &targets, schedule, args.read_ratio);
     let before = request_count_and_seconds(session).await;
-    let measured = run(session, workload, clients).await?;
-    require_success(&measured.results)?;
+    let finished_run = run(session, workload, clients).await?;
+    require_success(&finished_run.results)?;
     if let (Some(before), Some(after)) = (before, request_count_and_seconds(session).await)
         && before.0 < after.0
     {
@@ -83,12 +83,12 @@ pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
         counted(targets.cluster_count(), "cluster"),
         counted(args.keys, "key"),
         counted(args.size, "byte"),
-        short_duration(measured.took)
+        short_duration(finished_run.took)
     ));
     match session.format {
-        _ if args.json => print_json(&args, &measured)?,
-        Format::Json => print_json(&args, &measured)?,
-        format => print_table(session, format, &measured)?,
+        _ if args.json => print_json(&args, &finished_run)?,
+        Format::Json => print_json(&args, &finished_run)?,
+        format => print_table(session, format, &finished_run)?,
     }
     Ok(())
 }
@@ -205,7 +205,7 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
         .map(|number| tokio::spawn(workload::run_client(Arc::clone(&workload), number)))
         .collect();
     let progress = show_progress(session, &workload, begin);
-    let gathered = async {
+    let all_results = async {
         let mut results = Results::default();
         for task in tasks {
             let failed = |error| CliError::other(format!("a benchmark client failed: {error}"));
@@ -214,7 +214,7 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
         Ok::<Results, CliError>(results)
     };
     let results = tokio::select! {
-        results = gathered => results?,
+        results = all_results => results?,
         never = progress => match never {},
         never = follow_shard_map(session, &workload) => match never {},
     };
@@ -233,9 +233,9 @@ async fn run(session: &Session, workload: Workload, clients: usize) -> Result<Ru
 async fn follow_shard_map(session: &Session, workload: &Workload) -> std::convert::Infallible {
     loop {
         tokio::time::sleep(MAP_REFRESH_INTERVAL).await;
-        let known = workload.targets.borrow().epoch();
+        let known_epoch = workload.targets.borrow().epoch();
         if let Ok(Some(map)) = session.client.shard_map().await
-            && known != Some(map.epoch())
+            && known_epoch != Some(map.epoch())
             && let Ok(targets) = Targets::sharded(map)
         {
             workload.targets.send_replace(Arc::new(targets));
@@ -249,7 +249,7 @@ async fn show_progress(
     workload: &Workload,
     begin: Instant,
 ) -> std::convert::Infallible {
-    let (mut before, mut at) = (0, begin);
+    let (mut succeeded_before, mut last_update_at) = (0, begin);
     loop {
         tokio::select! {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
@@ -257,13 +257,13 @@ async fn show_progress(
             Ok(()) = tokio::signal::ctrl_c() => workload.schedule.stop(),
         }
         let (succeeded, now) = (workload.succeeded.load(Ordering::Relaxed), Instant::now());
-        let rate = per_second(succeeded - before, now - at);
+        let rate = per_second(succeeded - succeeded_before, now - last_update_at);
         let failed = workload.failed.load(Ordering::Relaxed);
         session.show_progress(&format!(
             "{:.1} s  {rate:.0} requests/s  {succeeded} succeeded  {failed} failed",
             begin.elapsed().as_secs_f64()
         ));
-        (before, at) = (succeeded, now);
+        (succeeded_before, last_update_at) = (succeeded, now);
     }
 }
 
@@ -277,7 +277,7 @@ fn require_success(results: &Results) -> Result<(), CliError> {
     Err(CliError::new(NO_SERVER, format!("no request succeeded: {}", kinds.join(", "))))
 }
 
-fn print_table(session: &Session, format: Format, measured: &Run) -> Result<(), CliError> {
+fn print_table(session: &Session, format: Format, finished_run: &Run) -> Result<(), CliError> {
     let mut table = Table::new(&[
         "",
         ">requests",
@@ -291,35 +291,35 @@ fn print_table(session: &Session, format: Format, measured: &Run) -> Result<(), 
     ]);
     let mut all = Latencies::default();
     for (name, latencies) in
-        [("writes", &measured.results.writes), ("reads", &measured.results.reads)]
+        [("writes", &finished_run.results.writes), ("reads", &finished_run.results.reads)]
     {
         all.add(latencies);
         if 0 < latencies.count() {
-            table.row(columns(name, latencies, measured.took));
+            table.row(columns(name, latencies, finished_run.took));
         }
     }
-    if 0 < measured.results.writes.count().min(measured.results.reads.count()) {
-        table.row(columns("all", &all, measured.took));
+    if 0 < finished_run.results.writes.count().min(finished_run.results.reads.count()) {
+        table.row(columns("all", &all, finished_run.took));
     }
     let mut out = output::stdout();
     table.show(format, &mut out)?;
     out.flush()?;
-    for (kind, count) in &measured.results.errors {
+    for (kind, count) in &finished_run.results.errors {
         session.note(format!("failed: {count} {kind}"));
     }
-    if 0 < measured.results.missing {
-        session.note(format!("{} reads found no value", measured.results.missing));
+    if 0 < finished_run.results.missing {
+        session.note(format!("{} reads found no value", finished_run.results.missing));
     }
-    if 0 < measured.not_started {
+    if 0 < finished_run.not_started {
         let advice = "use more --clients or a lower --rate";
         session.note(format!(
             "{} requests were not started because no client was free; {advice}",
-            measured.not_started
+            finished_run.not_started
         ));
     }
     session.note(format!(
         "kv itself used {:.1} us of processor time per request",
-        measured.cpu_micros_per_request()
+        finished_run.cpu_micros_per_request()
     ));
     Ok(())
 }
@@ -338,20 +338,20 @@ fn columns(name: &str, latencies: &Latencies, took: Duration) -> [String; 9] {
     ]
 }
 
-fn print_json(args: &BenchArgs, measured: &Run) -> Result<(), CliError> {
+fn print_json(args: &BenchArgs, finished_run: &Run) -> Result<(), CliError> {
     output::print_json(&json!({
         "clients": args.clients,
         "size": args.size,
         "keys": args.keys,
         "read_ratio": args.read_ratio,
         "rate": args.rate,
-        "seconds": measured.took.as_secs_f64(),
-        "writes": measured.results.writes.to_json(measured.took),
-        "reads": measured.results.reads.to_json(measured.took),
-        "missing": measured.results.missing,
-        "errors": measured.results.errors,
-        "not_started": measured.not_started,
-        "cpu_us_per_request": measured.cpu_micros_per_request(),
+        "seconds": finished_run.took.as_secs_f64(),
+        "writes": finished_run.results.writes.to_json(finished_run.took),
+        "reads": finished_run.results.reads.to_json(finished_run.took),
+        "missing": finished_run.results.missing,
+        "errors": finished_run.results.errors,
+        "not_started": finished_run.not_started,
+        "cpu_us_per_request": finished_run.cpu_micros_per_request(),
     }))?;
     Ok(())
 }

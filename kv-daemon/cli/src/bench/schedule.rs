@@ -23,14 +23,14 @@ const LATE_START_MAX: Duration = Duration::from_millis(100);
 /// Tells the clients when to start a request, until the run ends.
 pub struct Schedule {
     begin: Instant,
-    length: Duration,
-    stopped: AtomicBool,
+    run_duration: Duration,
+    stop_requested: AtomicBool,
     mode: Mode,
 }
 
 enum Mode {
-    Closed,
-    Open(Open),
+    ClosedLoop,
+    OpenLoop(OpenLoop),
     /// One request for each key number below `count`, as fast as possible.
     OncePerKey {
         next: AtomicU64,
@@ -38,7 +38,7 @@ enum Mode {
     },
 }
 
-struct Open {
+struct OpenLoop {
     per_second: f64,
     /// One permit for each request that is due and not started.
     permits: Semaphore,
@@ -58,16 +58,16 @@ pub struct Start {
 
 impl Schedule {
     /// A closed loop of this length, starting now.
-    pub fn closed(length: Duration) -> Schedule {
-        Schedule::new(length, Mode::Closed)
+    pub fn closed(run_duration: Duration) -> Schedule {
+        Schedule::new(run_duration, Mode::ClosedLoop)
     }
 
     /// An open loop of this length, starting now, with a rate above 0. [`Schedule::drive`] must
     /// run at the same time.
-    pub fn open(per_second: f64, length: Duration) -> Schedule {
+    pub fn open(per_second: f64, run_duration: Duration) -> Schedule {
         let permits = Semaphore::new(0);
         let (due, started) = (AtomicU64::new(0), AtomicU64::new(0));
-        Schedule::new(length, Mode::Open(Open { per_second, permits, due, started }))
+        Schedule::new(run_duration, Mode::OpenLoop(OpenLoop { per_second, permits, due, started }))
     }
 
     /// One request for each key number below `count`, however long that takes.
@@ -75,19 +75,24 @@ impl Schedule {
         Schedule::new(Duration::MAX, Mode::OncePerKey { next: AtomicU64::new(0), count })
     }
 
-    fn new(length: Duration, mode: Mode) -> Schedule {
-        Schedule { begin: Instant::now(), length, stopped: AtomicBool::new(false), mode }
+    fn new(run_duration: Duration, mode: Mode) -> Schedule {
+        Schedule {
+            begin: Instant::now(),
+            run_duration,
+            stop_requested: AtomicBool::new(false),
+            mode,
+        }
     }
 
     /// Waits until the next request can start; `None` when the run has ended.
     pub async fn next(&self) -> Option<Start> {
         match &self.mode {
-            Mode::Closed => {
+            Mode::ClosedLoop => {
                 let now = Instant::now();
-                let is_over = self.is_stopped() || self.length <= now - self.begin;
+                let is_over = self.is_stopped() || self.run_duration <= now - self.begin;
                 (!is_over).then_some(Start { begin: now, key: None })
             }
-            Mode::Open(open) => {
+            Mode::OpenLoop(open) => {
                 open.permits.acquire().await.ok()?.forget();
                 let number = open.started.fetch_add(1, Ordering::Relaxed);
                 Some(Start { begin: self.begin + open.due_time(number), key: None })
@@ -101,24 +106,24 @@ impl Schedule {
     }
 
     pub fn stop(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
+        self.stop_requested.store(true, Ordering::Relaxed);
     }
 
     /// Lets the requests of an open loop start when they are due, until the run ends. Returns
     /// immediately in other modes. Needs its own thread: an async timer can be a millisecond late,
     /// a sleeping thread only about 60 us.
     pub fn drive(&self) {
-        let Mode::Open(open) = &self.mode else { return };
+        let Mode::OpenLoop(open) = &self.mode else { return };
         loop {
             let elapsed = self.begin.elapsed();
             // At the end all requests that were due are counted, even if this thread was late.
-            let due = match self.length <= elapsed {
-                true => (self.length.as_secs_f64() * open.per_second).ceil() as u64,
+            let due = match self.run_duration <= elapsed {
+                true => (self.run_duration.as_secs_f64() * open.per_second).ceil() as u64,
                 false => (elapsed.as_secs_f64() * open.per_second) as u64 + 1,
             };
             let due_before = open.due.swap(due, Ordering::Relaxed);
             open.permits.add_permits(due.saturating_sub(due_before) as usize);
-            if self.is_stopped() || self.length <= elapsed {
+            if self.is_stopped() || self.run_duration <= elapsed {
                 while !self.is_stopped()
                     && open.started.load(Ordering::Relaxed) < due
                     && self.begin.elapsed() < elapsed + LATE_START_MAX
@@ -128,7 +133,7 @@ impl Schedule {
                 // Tells waiting clients that the run has ended.
                 return open.permits.close();
             }
-            let next = open.due_time(due).min(self.length);
+            let next = open.due_time(due).min(self.run_duration);
             thread::sleep(next.saturating_sub(self.begin.elapsed()).min(SLEEP_MAX));
         }
     }
@@ -136,16 +141,16 @@ impl Schedule {
     /// The number of requests that were due but not started before the end, because no client was
     /// free.
     pub fn not_started(&self) -> u64 {
-        let Mode::Open(open) = &self.mode else { return 0 };
+        let Mode::OpenLoop(open) = &self.mode else { return 0 };
         open.due.load(Ordering::Relaxed) - open.started.load(Ordering::Relaxed)
     }
 
     fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed)
+        self.stop_requested.load(Ordering::Relaxed)
     }
 }
 
-impl Open {
+impl OpenLoop {
     fn due_time(&self, number: u64) -> Duration {
         Duration::from_secs_f64(number as f64 / self.per_second)
     }
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn each_number_comes_once() {
+    fn once_per_key_yields_each_key_number_once() {
         let schedule = Schedule::once_per_key(3);
         let numbers = runtime().block_on(async {
             let mut numbers = Vec::new();
@@ -181,7 +186,7 @@ mod tests {
         assert!(runtime().block_on(schedule.next()).is_none(), "the run has ended");
 
         let schedule = Schedule::open(100.0, Duration::from_secs(3600));
-        let Mode::Open(open) = &schedule.mode else { unreachable!("the mode is `Open`") };
+        let Mode::OpenLoop(open) = &schedule.mode else { unreachable!("not an open loop") };
         open.permits.add_permits(3);
         let begins = runtime().block_on(async {
             [schedule.next().await, schedule.next().await, schedule.next().await]

@@ -100,25 +100,25 @@ impl Targets {
 }
 
 /// Runs one client until the schedule ends.
-pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
+pub async fn run_client(workload: Arc<Workload>, client_number: usize) -> Results {
     let mut results = Results::default();
-    let mut random = Random::new(number);
-    let mut newest = workload.targets.subscribe();
-    let mut targets = Arc::clone(&newest.borrow_and_update());
-    let mut connections = connections_to(&targets, number, Vec::new());
+    let mut random = Random::new(client_number);
+    let mut target_updates = workload.targets.subscribe();
+    let mut targets = Arc::clone(&target_updates.borrow_and_update());
+    let mut connections = connections_to(&targets, client_number, Vec::new());
     while let Some(start) = workload.schedule.next().await {
-        if newest.has_changed().unwrap_or(false) {
-            targets = Arc::clone(&newest.borrow_and_update());
-            connections = connections_to(&targets, number, connections);
+        if target_updates.has_changed().unwrap_or(false) {
+            targets = Arc::clone(&target_updates.borrow_and_update());
+            connections = connections_to(&targets, client_number, connections);
         }
         let key = start.key.unwrap_or_else(|| random.below(workload.keys));
         let is_read = random.fraction() < workload.read_ratio;
         let connection = &mut connections[targets.cluster_of(workload.key_prefix, key)];
         match connection.request(&workload, is_read, key).await {
-            Ok(found) => {
+            Ok(key_exists) => {
                 let latencies = if is_read { &mut results.reads } else { &mut results.writes };
                 latencies.record(start.begin.elapsed());
-                results.missing += u64::from(!found);
+                results.missing += u64::from(!key_exists);
                 workload.succeeded.fetch_add(1, Ordering::Relaxed);
             }
             Err(kind) => {
@@ -134,13 +134,13 @@ pub async fn run_client(workload: Arc<Workload>, number: usize) -> Results {
 /// not changed.
 fn connections_to(
     targets: &Targets,
-    client: usize,
+    client_number: usize,
     mut old: Vec<ClusterConnection>,
 ) -> Vec<ClusterConnection> {
     let connection =
         |servers: &Vec<ServerUrl>| match old.iter().position(|it| it.servers == *servers) {
             Some(at) => old.swap_remove(at),
-            None => ClusterConnection::new(servers, client),
+            None => ClusterConnection::new(servers, client_number),
         };
     targets.clusters.iter().map(connection).collect()
 }

@@ -71,8 +71,8 @@ fn load_or_create_ca(
         let key = KeyPair::from_pem(&text).map_err(|error| CliError::file(&path, error))?;
         return Ok(Issuer::new(params, key));
     }
-    let key = KeyPair::generate().map_err(CliError::other_error)?;
-    let certificate = params.self_signed(&key).map_err(CliError::other_error)?;
+    let key = KeyPair::generate().map_err(CliError::from_library)?;
+    let certificate = params.self_signed(&key).map_err(CliError::from_library)?;
     write(&dir.join(format!("{file}.pem")), &certificate.pem(), 0o644)?;
     write(&path, &key.serialize_pem(), 0o600)?;
     Ok(Issuer::new(params, key))
@@ -86,26 +86,26 @@ fn sign(
     uses: Vec<ExtendedKeyUsagePurpose>,
     authority: &Issuer<'_, KeyPair>,
 ) -> Result<(), CliError> {
-    let mut params = CertificateParams::new(hosts).map_err(CliError::other_error)?;
+    let mut params = CertificateParams::new(hosts).map_err(CliError::from_library)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = uses;
-    let key = KeyPair::generate().map_err(CliError::other_error)?;
-    let signed = params.signed_by(&key, authority).map_err(CliError::other_error)?;
-    // A running node may read the new certificate with the old key. The node notices the mismatch,
-    // and reloads both files later.
+    let key = KeyPair::generate().map_err(CliError::from_library)?;
+    let signed = params.signed_by(&key, authority).map_err(CliError::from_library)?;
+    // A running node might read the new certificate with the old key. The node notices the
+    // mismatch, and reloads both files later.
     write(&dir.join(format!("{name}.pem")), &signed.pem(), 0o644)?;
     write(&dir.join(format!("{name}-key.pem")), &key.serialize_pem(), 0o600)
 }
 
 /// Replaces a file atomically.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
-    let unfinished = path.with_extension("new");
+    let temporary_path = path.with_extension("new");
     let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(mode).open(&unfinished);
+    let file = options.write(true).create(true).truncate(true).mode(mode).open(&temporary_path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
     written
-        .and_then(|()| fs::rename(&unfinished, path))
+        .and_then(|()| fs::rename(&temporary_path, path))
         .map_err(|error| CliError::file(path, error))
 }

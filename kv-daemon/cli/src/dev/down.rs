@@ -26,8 +26,8 @@ pub async fn down(session: &Session, dir: &Path) -> Result<(), CliError> {
         Some(supervisor) => supervisor.terminate(),
         None => state.running().iter().for_each(|(_, process)| process.terminate()),
     }
-    let end = Instant::now() + STOP_TIMEOUT;
-    while !state.running().is_empty() && Instant::now() < end {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while !state.running().is_empty() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let remaining = state.running();

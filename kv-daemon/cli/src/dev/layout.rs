@@ -14,8 +14,9 @@ use crate::exit::CliError;
 /// The first port to try. By default, `kv` sends its requests to this port.
 const FIRST_PORT: u16 = 8001;
 
-/// If a port in the range that is tried is taken, the next range starts this much higher.
+/// If any port of a range is in use, the next range to try starts this much higher.
 const PORT_STEP: u16 = 10;
+/// How many port ranges are tried.
 const ATTEMPTS_MAX: u16 = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

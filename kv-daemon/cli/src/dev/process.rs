@@ -48,7 +48,7 @@ impl Process {
 /// The start time of a process; `None` if it has ended, even if its parent has not waited for it
 /// yet.
 fn start_time(pid: u32) -> Option<String> {
-    let Ok(boot) = fs::read_to_string("/proc/sys/kernel/random/boot_id") else {
+    let Ok(boot_id) = fs::read_to_string("/proc/sys/kernel/random/boot_id") else {
         return start_time_by_ps(pid);
     };
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -56,9 +56,9 @@ fn start_time(pid: u32) -> Option<String> {
     // later, the start time.
     let (_, fields) = stat.rsplit_once(") ")?;
     let fields: Vec<&str> = fields.split(' ').collect();
-    let ended = matches!(fields.first(), Some(&"Z" | &"X"));
-    let ticks = fields.get(19).filter(|_| !ended)?;
-    Some(format!("{} {ticks}", boot.trim()))
+    let has_ended = matches!(fields.first(), Some(&"Z" | &"X"));
+    let ticks = fields.get(19).filter(|_| !has_ended)?;
+    Some(format!("{} {ticks}", boot_id.trim()))
 }
 
 /// Gets the start time from `ps`, for systems without `/proc`.
@@ -84,6 +84,7 @@ mod tests {
         assert!(me.is_running());
         let another = Process { started: "long ago".to_owned(), ..me };
         assert!(!another.is_running());
+        // This must do nothing: a signal would kill the test process, which has the same id.
         another.kill();
     }
 

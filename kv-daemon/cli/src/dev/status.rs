@@ -23,8 +23,8 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
         ));
     };
     let mut table = Table::new(&["cluster", "node", "url", ">process", "state"]);
-    let mut found = Vec::new();
-    let (mut running, mut ready, mut total) = (0, 0, 0);
+    let mut nodes_json = Vec::new();
+    let (mut running_count, mut ready_count, mut total) = (0, 0, 0);
     for (cluster, node) in state.layout.nodes() {
         let process = state.nodes.get(&node.name).filter(|process| process.is_running());
         let state_name = match process {
@@ -33,8 +33,8 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
             Some(_) => "not ready",
         };
         total += 1;
-        running += usize::from(process.is_some());
-        ready += usize::from(state_name == "ready");
+        running_count += usize::from(process.is_some());
+        ready_count += usize::from(state_name == "ready");
         let pid = process.map(|process| process.pid);
         table.row([
             cluster.name.clone(),
@@ -43,16 +43,16 @@ pub async fn status(session: &Session, dir: &Path) -> Result<(), CliError> {
             pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string()),
             state_name.to_owned(),
         ]);
-        found.push(json!({
+        nodes_json.push(json!({
             "cluster": cluster.name, "node": node.name, "url": node.url().to_string(),
             "process": pid, "state": state_name,
         }));
     }
-    output::print_data(session.format, &table, &json!({ "nodes": found }))?;
-    match (running, ready) {
+    output::print_data(session.format, &table, &json!({ "nodes": nodes_json }))?;
+    match (running_count, ready_count) {
         (0, _) => Err(CliError::new(NO_SERVER, "no node is running; start them with kv dev up")),
-        (_, ready) if ready == total => Ok(()),
-        _ => Err(CliError::new(UNHEALTHY, format!("{ready} of {total} nodes are ready"))),
+        (_, ready_count) if ready_count == total => Ok(()),
+        _ => Err(CliError::new(UNHEALTHY, format!("{ready_count} of {total} nodes are ready"))),
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::layout::{Cluster, Layout, Node};
 use super::process::Process;
 use crate::exit::CliError;
-use crate::serve::STOP_AT_EOF;
+use crate::serve::STOP_AT_EOF_VARIABLE;
 
 /// How long nodes may take to stop before they are killed. A normal shutdown takes at most 5 s.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +63,8 @@ pub struct StartedNode {
     pub name: String,
     pub process: Process,
     child: Child,
-    ended: Option<ExitStatus>,
+    /// The exit status, once the node is known to have exited.
+    exit_status: Option<ExitStatus>,
 }
 
 pub fn start_node(
@@ -75,8 +76,9 @@ pub fn start_node(
 ) -> Result<StartedNode, CliError> {
     use std::os::unix::process::CommandExt;
 
-    let failed = |error: io::Error| CliError::other(format!("cannot start {}: {error}", node.name));
-    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    let start_error =
+        |error: io::Error| CliError::other(format!("cannot start {}: {error}", node.name));
+    let mut command = Command::new(std::env::current_exe().map_err(start_error)?);
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV_"))
     {
@@ -84,7 +86,7 @@ pub fn start_node(
     }
     command
         .args(layout.arguments(cluster, node, dir))
-        .env(STOP_AT_EOF, "1")
+        .env(STOP_AT_EOF_VARIABLE, "1")
         // This process keeps the other end of the pipe open. When this process exits, the node
         // reads EOF and stops.
         .stdin(Stdio::piped())
@@ -92,29 +94,29 @@ pub fn start_node(
         .stderr(Stdio::piped())
         // Ctrl-C should reach only this process, which then stops the nodes.
         .process_group(0);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(start_error)?;
     if let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) {
         log.copy_from(&node.name, out);
         log.copy_from(&node.name, err);
     }
     let process = Process::find(child.id());
-    let process = process.ok_or_else(|| failed(io::Error::other("it exited immediately")))?;
-    Ok(StartedNode { name: node.name.clone(), process, child, ended: None })
+    let process = process.ok_or_else(|| start_error(io::Error::other("it exited immediately")))?;
+    Ok(StartedNode { name: node.name.clone(), process, child, exit_status: None })
 }
 
 impl StartedNode {
     /// Checks whether the node has exited. Only the first call after the exit returns a message.
     pub fn poll_exit(&mut self) -> Option<String> {
-        if self.ended.is_some() {
+        if self.exit_status.is_some() {
             return None;
         }
-        self.ended = self.child.try_wait().ok().flatten();
-        self.ended.map(|status| format!("{} ended: {status}", self.name))
+        self.exit_status = self.child.try_wait().ok().flatten();
+        self.exit_status.map(|status| format!("{} ended: {status}", self.name))
     }
 
     /// Whether the node was still running at the last check.
     pub fn is_running(&self) -> bool {
-        self.ended.is_none()
+        self.exit_status.is_none()
     }
 }
 
@@ -125,8 +127,8 @@ pub async fn stop_nodes(nodes: &mut [StartedNode], log: &Log, kill_now: impl Fut
         node.process.terminate();
     }
     let all_ended = async {
-        let end = Instant::now() + STOP_TIMEOUT;
-        while nodes.iter().any(StartedNode::is_running) && Instant::now() < end {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while nodes.iter().any(StartedNode::is_running) && Instant::now() < deadline {
             for node in nodes.iter_mut() {
                 if let Some(message) = node.poll_exit() {
                     log.write_line("dev", &message);
@@ -142,6 +144,6 @@ pub async fn stop_nodes(nodes: &mut [StartedNode], log: &Log, kill_now: impl Fut
     for node in nodes.iter_mut().filter(|node| node.is_running()) {
         log.write_line("dev", &format!("{} was still running and was killed", node.name));
         node.process.kill();
-        node.ended = node.child.wait().ok();
+        node.exit_status = node.child.wait().ok();
     }
 }

@@ -100,7 +100,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
     state.nodes = nodes.iter().map(|node| (node.name.clone(), node.process.clone())).collect();
     state.save(dir)?;
 
-    let watch = async {
+    let watch_nodes = async {
         wait_until_ready(session, &state.layout, &mut nodes, &log).await?;
         state.ready = true;
         state.save(dir)?;
@@ -112,7 +112,7 @@ async fn supervise(session: &Session, dir: &Path, mut state: State) -> Result<()
         Err(CliError::new(FAILURE, "all nodes have exited"))
     };
     let result = tokio::select! {
-        result = watch => result,
+        result = watch_nodes => result,
         () = signals.next() => Ok(()),
     };
     log.write_line("dev", "stopping");
@@ -128,13 +128,13 @@ async fn wait_until_ready(
     nodes: &mut [StartedNode],
     log: &Log,
 ) -> Result<(), CliError> {
-    let end = Instant::now() + READY_TIMEOUT;
+    let deadline = Instant::now() + READY_TIMEOUT;
     for (_, node) in layout.nodes() {
         while !is_ready_with_map(session, &node.url(), layout.clusters.len()).await {
             if let Some(message) = log_exited_nodes(nodes, log) {
                 return Err(CliError::other(format!("{message}; its output is in the log")));
             }
-            if end < Instant::now() {
+            if deadline < Instant::now() {
                 let name = &node.name;
                 return Err(CliError::other(format!(
                     "{name} is not ready after {READY_TIMEOUT:?}; its output is in the log"
@@ -174,9 +174,9 @@ async fn start_detached(
 ) -> Result<(), CliError> {
     use std::os::unix::process::CommandExt;
 
-    let failed = |error: std::io::Error| CliError::other(format!("cannot start: {error}"));
+    let start_error = |error: std::io::Error| CliError::other(format!("cannot start: {error}"));
     let error_file = dir.join("up.err");
-    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    let mut command = Command::new(std::env::current_exe().map_err(start_error)?);
     command.args(["--quiet", "dev", "up", "--dir"]).arg(dir);
     command.args(["--clusters", &layout.clusters.len().to_string()]);
     command.args(["-n", &layout.nodes_per_cluster().to_string()]);
@@ -184,19 +184,19 @@ async fn start_detached(
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(File::create(&error_file).map_err(failed)?)
+        .stderr(File::create(&error_file).map_err(start_error)?)
         .process_group(0);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(start_error)?;
     loop {
-        if let Some(status) = child.try_wait().map_err(failed)? {
+        if let Some(status) = child.try_wait().map_err(start_error)? {
             let why = fs::read_to_string(&error_file).unwrap_or_default();
             let why = why.trim().trim_start_matches("kv: ");
             return Err(CliError::other(format!("{why} ({status})")));
         }
         let state = State::load(dir)?;
         let ready = state.is_some_and(|state| {
-            let ours = state.supervisor.as_ref().is_some_and(|it| it.pid == child.id());
-            ours && state.ready
+            let is_our_child = state.supervisor.as_ref().is_some_and(|it| it.pid == child.id());
+            is_our_child && state.ready
         });
         if ready {
             return status::print_ready(session, &args.dir, layout);

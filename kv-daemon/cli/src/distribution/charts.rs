@@ -7,7 +7,7 @@ use carp::draft::key_hash;
 use carp::spread::KeyFamily;
 
 use super::{KeyCounts, LoadByMemberCount, Placement};
-use crate::svg::{Anchor, COLORS, Svg, WIDTH, grouped, round_step};
+use crate::svg::{Anchor, COLORS, Svg, WIDTH, grid_step, with_commas};
 
 /// The area of a plot within its chart.
 struct Frame {
@@ -25,7 +25,7 @@ pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
     let members = &placement.members;
     let title = format!(
         "{} keys of the family \u{201c}{}\u{201d} on {} clusters",
-        grouped(counts.keys.into()),
+        with_commas(counts.keys.into()),
         counts.family.name(),
         members.len()
     );
@@ -40,7 +40,7 @@ pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
             "{name}: the busiest gets {:.3} of its share, the least busy {:.3}; chi-square {}",
             spread.max_over_expected,
             spread.min_over_expected,
-            grouped(spread.chi2.round() as u64)
+            with_commas(spread.chi2.round() as u64)
         );
         svg.text("", Anchor::Start, FRAME.left + 20.0, y, text);
     }
@@ -50,12 +50,12 @@ pub fn bars(placement: &Placement, counts: &KeyCounts) -> String {
     let axis_max =
         (0..members.len()).map(expected).fold(*largest.unwrap_or(&1) as f64, f64::max) * 1.05;
     let y_of = |keys: f64| FRAME.bottom - (FRAME.bottom - FRAME.top) * keys / axis_max;
-    let step = round_step(axis_max / 4.0);
+    let step = grid_step(axis_max / 4.0);
     for line in 0..=(axis_max / step) as u32 {
         let keys = f64::from(line) * step;
         let class = if line == 0 { "axis" } else { "grid" };
         svg.line(class, (FRAME.left, y_of(keys)), (FRAME.right, y_of(keys)));
-        let label = grouped(keys as u64);
+        let label = with_commas(keys as u64);
         svg.text("soft", Anchor::End, FRAME.left - 8.0, y_of(keys) + 4.0, label);
     }
 
@@ -100,7 +100,7 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
     const SIDE: usize = 32;
     const CELL: f64 = 11.0;
     let members = placement.members.len();
-    // For each value of these bits, how many keys each member gets.
+    // For each value of the last ten bits, how many keys each member gets.
     let mut by_draft = vec![vec![0u64; members]; SIDE * SIDE];
     let mut by_map = by_draft.clone();
     for number in 0..keys {
@@ -114,40 +114,42 @@ pub fn owners_by_hash_bits(placement: &Placement, family: KeyFamily, keys: u32) 
     let text = format!(
         "{} keys of the family \u{201c}{}\u{201d} on {members} clusters. Each square stands for all keys \
          whose hashes end in the same ten bits.",
-        grouped(keys.into()),
+        with_commas(keys.into()),
         family.name()
     );
     svg.text("strong", Anchor::Start, 40.0, 26.0, title);
     svg.text("soft", Anchor::Start, 40.0, 48.0, text);
     let text = "The color shows which cluster owns most of these keys: the stronger, the larger its share.";
-    let repeated = if COLORS < members { " Colors repeat after eight clusters." } else { "" };
-    svg.text("soft", Anchor::Start, 40.0, 66.0, format!("{text}{repeated}"));
+    let color_note = if COLORS < members { " Colors repeat after eight clusters." } else { "" };
+    svg.text("soft", Anchor::Start, 40.0, 66.0, format!("{text}{color_note}"));
     for (left, class, name, counts_by_bits) in [
         (40.0, "a", "CARP draft, 1998", by_draft),
         (WIDTH - 40.0 - SIDE as f64 * CELL, "b", "shard map", by_map),
     ] {
         // The main owner of a square is the member with most of its keys.
-        let (mut main_owner_keys, mut all) = (0, 0);
+        let (mut main_owner_keys, mut all_keys) = (0, 0);
         // Squares of the same color and opacity are drawn together, which keeps the file small.
         let mut squares: BTreeMap<(usize, u64), Vec<(f64, f64)>> = BTreeMap::new();
         for (at, owners) in counts_by_bits.iter().enumerate() {
             let total: u64 = owners.iter().sum();
-            let most = owners.iter().copied().max().unwrap_or(0);
-            (main_owner_keys, all) = (main_owner_keys + most, all + total);
-            let Some(owner) = owners.iter().position(|count| 0 < most && *count == most) else {
+            let largest_count = owners.iter().copied().max().unwrap_or(0);
+            (main_owner_keys, all_keys) = (main_owner_keys + largest_count, all_keys + total);
+            let Some(owner) =
+                owners.iter().position(|count| 0 < largest_count && *count == largest_count)
+            else {
                 continue;
             };
             let corner = (left + (at % SIDE) as f64 * CELL, 112.0 + (at / SIDE) as f64 * CELL);
-            let share = most as f64 / total as f64;
-            let tenths = (10.0 * share).ceil() as u64;
-            squares.entry((owner % COLORS, tenths)).or_default().push(corner);
+            let share = largest_count as f64 / total as f64;
+            let opacity_tenths = (10.0 * share).ceil() as u64;
+            squares.entry((owner % COLORS, opacity_tenths)).or_default().push(corner);
         }
-        for ((owner, tenths), corners) in squares {
+        for ((owner, opacity_tenths), corners) in squares {
             let class = format!("owner-{owner}");
-            svg.squares(&class, tenths as f64 / 10.0, CELL - 1.0, &corners);
+            svg.squares(&class, opacity_tenths as f64 / 10.0, CELL - 1.0, &corners);
         }
         svg.text(class, Anchor::Start, left, 98.0, name);
-        let percent = 100.0 * main_owner_keys as f64 / all.max(1) as f64;
+        let percent = 100.0 * main_owner_keys as f64 / all_keys.max(1) as f64;
         let text = format!("{percent:.1} % of the keys belong to the main owner of their square");
         svg.text("soft", Anchor::Start, left, 112.0 + SIDE as f64 * CELL + 20.0, text);
     }
@@ -161,7 +163,7 @@ pub fn sizes(sizes: &[LoadByMemberCount], keys: u32) -> String {
     let mut svg = Svg::new(WIDTH, 400.0, title);
     let text = format!(
         "{} keys; for each number of clusters, the kind of key with the highest load",
-        grouped(keys.into())
+        with_commas(keys.into())
     );
     svg.text("strong", Anchor::Start, FRAME.left, 26.0, title);
     svg.text("soft", Anchor::Start, FRAME.left, 48.0, text);

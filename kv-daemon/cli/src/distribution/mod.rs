@@ -150,8 +150,8 @@ impl Placement {
 
     /// The number of keys a member should get by its weight.
     fn expected(&self, member: usize, keys: u32) -> f64 {
-        let all: u64 = self.members.iter().map(|(_, weight, _)| weight).sum();
-        f64::from(keys) * self.members[member].1 as f64 / all as f64
+        let total_weight: u64 = self.members.iter().map(|(_, weight, _)| weight).sum();
+        f64::from(keys) * self.members[member].1 as f64 / total_weight as f64
     }
 }
 
@@ -170,7 +170,7 @@ fn loads_by_member_count(
     families: &[KeyFamily],
     keys: u32,
 ) -> Result<Vec<LoadByMemberCount>, CliError> {
-    const SIZES: [usize; 10] = [3, 4, 6, 8, 12, 16, 24, 32, 48, 64];
+    const MEMBER_COUNTS: [usize; 10] = [3, 4, 6, 8, 12, 16, 24, 32, 48, 64];
     let load_of = |members: usize| {
         let map = map_of_weights(&vec![1; members])?;
         let mut placement = Placement::new(&map)?;
@@ -193,7 +193,7 @@ fn loads_by_member_count(
         }
         Ok(load)
     };
-    SIZES.into_iter().map(load_of).collect()
+    MEMBER_COUNTS.into_iter().map(load_of).collect()
 }
 
 fn map_of(args: &DistributionArgs) -> Result<ShardMap, CliError> {

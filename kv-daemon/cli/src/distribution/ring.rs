@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The average number of points per member. As in ketama, weights change how the points are divided
 /// among the members, not their total.
-const POINTS: u64 = 160;
+const POINTS_PER_MEMBER: u64 = 160;
 
 pub struct Ring {
     /// The index of the member at each point.
@@ -17,7 +17,7 @@ pub struct Ring {
 impl Ring {
     /// `members` are names and weights.
     pub fn new(members: &[(&str, u64)]) -> Ring {
-        let all_points = POINTS * members.len() as u64;
+        let all_points = POINTS_PER_MEMBER * members.len() as u64;
         let all_weights: u64 = members.iter().map(|(_, weight)| weight).sum();
         let mut points = BTreeMap::new();
         for (index, (name, weight)) in members.iter().enumerate() {

@@ -22,17 +22,18 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
         .iter()
         .flat_map(|member| super::servers(member).into_iter().map(|it| (member.id.to_string(), it)))
         .collect();
-    let copies = join_all(nodes.iter().map(|(_, server)| fetch_map(session, server))).await;
-    // A node may have a newer map than the one fetched first. All are compared with the newest map.
-    let newest = copies
+    let node_maps = join_all(nodes.iter().map(|(_, server)| fetch_map(session, server))).await;
+    // A node may have a newer map than the one fetched first. Compare every node's map with the
+    // newest of them.
+    let newest = node_maps
         .iter()
         .flatten()
         .fold(&newest, |newest, copy| if newest.epoch() < copy.epoch() { copy } else { newest });
 
     let mut table = Table::new(&["cluster", "server", ">epoch", "shard map"]);
-    let mut found = Vec::new();
-    let mut wrong = 0;
-    for ((cluster, server), copy) in nodes.iter().zip(&copies) {
+    let mut nodes_json = Vec::new();
+    let mut mismatch_count = 0;
+    for ((cluster, server), copy) in nodes.iter().zip(&node_maps) {
         let result = match copy {
             Ok(copy) if copy == newest => "same".to_owned(),
             Ok(copy) if copy.epoch() == newest.epoch() => "differs, with the same epoch".to_owned(),
@@ -41,18 +42,19 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
             Err(why) => why.clone(),
         };
         let agrees = result == "same" || result == SAME_PLAN;
-        wrong += usize::from(!agrees);
+        mismatch_count += usize::from(!agrees);
         let epoch = copy.as_ref().ok().map(ShardMap::epoch);
-        found.push(json!({
+        nodes_json.push(json!({
             "cluster": cluster, "server": server.to_string(), "epoch": epoch, "agrees": agrees,
             "result": result,
         }));
         let epoch = epoch.map_or("-".to_owned(), |epoch| epoch.to_string());
         table.row([cluster.clone(), server.to_string(), epoch, result]);
     }
-    let document = json!({ "epoch": newest.epoch(), "agree": wrong == 0, "nodes": found });
+    let document =
+        json!({ "epoch": newest.epoch(), "agree": mismatch_count == 0, "nodes": nodes_json });
     output::print_data(session.format, &table, &document)?;
-    if wrong == 0 {
+    if mismatch_count == 0 {
         session.note(format!(
             "all {} nodes have the {} of epoch {}",
             nodes.len(),
@@ -64,7 +66,7 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     Err(CliError::new(
         UNHEALTHY,
         format!(
-            "{wrong} of {} nodes do not have the newest shard map, or did not answer",
+            "{mismatch_count} of {} nodes do not have the newest shard map, or did not answer",
             nodes.len()
         ),
     ))

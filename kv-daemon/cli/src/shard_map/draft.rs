@@ -87,12 +87,12 @@ fn print_routes(
 fn print_table(members: &[WeightSpec], name: &str) -> Result<(), CliError> {
     let mut lines = Vec::new();
     for WeightSpec { name, weight } in members {
-        let wrong = || CliError::usage(format!("--member {name}: use the form HOST:PORT"));
-        let (host, port) = name.rsplit_once(':').ok_or_else(wrong)?;
+        let form_error = || CliError::usage(format!("--member {name}: use the form HOST:PORT"));
+        let (host, port) = name.rsplit_once(':').ok_or_else(form_error)?;
         lines.push(TableMember {
             name: name.clone(),
             address: host.to_owned(),
-            port: port.parse().map_err(|_| wrong())?,
+            port: port.parse().map_err(|_| form_error())?,
             table_url: format!("http://{name}/carp.txt"),
             agent: concat!("kv/", env!("CARGO_PKG_VERSION")).to_owned(),
             state_time_s: 0,

@@ -11,7 +11,7 @@ use kv_service::units::format_size;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::preview;
-use super::progress::Meter;
+use super::progress::ProgressMeter;
 use crate::args::{Format, MovesArgs};
 use crate::exit::{CliError, INTERRUPTED, UNHEALTHY};
 use crate::output::{self, Table};
@@ -75,11 +75,11 @@ async fn poll_until_finished(
     epoch: u64,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
-    let (begin, mut meter) = (Instant::now(), Meter::default());
+    let (begin, mut meter) = (Instant::now(), ProgressMeter::default());
     let (mut shown_problems, mut next_log_at) = (BTreeSet::new(), Duration::ZERO);
     loop {
         let answer = session.client.moves().await;
-        let now = begin.elapsed();
+        let elapsed_time = begin.elapsed();
         let problems = match answer {
             // This node does not have the changed map yet.
             Ok(progress) if progress.epoch < epoch => BTreeSet::new(),
@@ -87,10 +87,10 @@ async fn poll_until_finished(
                 BTreeSet::new()
             }
             Ok(progress) => {
-                meter.add(now, &progress);
+                meter.add(elapsed_time, &progress);
                 if progress.is_finished() && slot_counts_match_map(session, &progress).await {
                     session.show_progress("");
-                    let (epoch, moved) = (progress.epoch, meter.summary(now));
+                    let (epoch, moved) = (progress.epoch, meter.summary(elapsed_time));
                     session.note(format!("{moved}epoch {epoch} is in force in every cluster"));
                     return Ok(progress);
                 }
@@ -108,11 +108,11 @@ async fn poll_until_finished(
         shown_problems = problems;
         if session.shows_progress() {
             session.show_progress(&meter.line());
-        } else if next_log_at <= now {
+        } else if next_log_at <= elapsed_time {
             session.note(meter.line());
-            next_log_at = now + LOG_INTERVAL;
+            next_log_at = elapsed_time + LOG_INTERVAL;
         }
-        if stall_timeout < now - meter.last_progress_at() {
+        if stall_timeout < elapsed_time - meter.last_progress_at() {
             let reasons: String = shown_problems.iter().map(|it| format!("{it}; ")).collect();
             let paused = if meter.is_paused() { "moves are paused; " } else { "" };
             let what = format!("no progress for {stall_timeout:?}: {paused}{reasons}{MOVES_HINT}");
@@ -123,14 +123,15 @@ async fn poll_until_finished(
 }
 
 /// Whether each cluster serves as many slots as the map says. The counts can differ after a
-/// cancellation: slots that moved just before the cancellation still have to move back. They start
-/// to move back only after the map has recorded their first move.
+/// cancellation: slots that moved just before the cancellation still have to move back. Those slots
+/// start to move back only after the map has recorded their first move.
 async fn slot_counts_match_map(session: &Session, progress: &MovesProgress) -> bool {
     let Ok(Some(map)) = session.client.shard_map().await else { return false };
-    let serves = |(member, slots): (&carp::Member, usize)| {
+    let serves_its_slots = |(member, slots): (&carp::Member, usize)| {
         progress.reports().any(|it| it.id == member.id && it.slots_serving == slots)
     };
-    map.epoch().0 == progress.epoch && map.members().iter().zip(map.slot_counts()).all(serves)
+    map.epoch().0 == progress.epoch
+        && map.members().iter().zip(map.slot_counts()).all(serves_its_slots)
 }
 
 /// One message for each problem that holds up the moves.
@@ -161,18 +162,18 @@ fn summary(progress: &MovesProgress) -> String {
 fn cluster_table(progress: &MovesProgress) -> Table {
     let mut table = Table::new(&["cluster", ">epoch", ">slots", ">keys", ">imported keys", "now"]);
     for cluster in &progress.clusters {
-        let (id, numbers, now) = match cluster {
+        let (id, numbers, activity) = match cluster {
             ClusterProgress::Failed { id, .. } => (id, [None; 4], "no answer".to_owned()),
             ClusterProgress::Answered(it) => {
                 let numbers = [it.epoch, it.slots_serving as u64, it.keys, it.imported_keys];
-                let now = it.import.as_ref().map_or("idle".to_owned(), |import| {
+                let activity = it.import.as_ref().map_or("idle".to_owned(), |import| {
                     format!("{} slots from {}: {}", import.slots, import.from, import.state)
                 });
-                (&it.id, numbers.map(Some), now)
+                (&it.id, numbers.map(Some), activity)
             }
         };
         let numbers = numbers.map(|it| it.map_or("-".to_owned(), |number| number.to_string()));
-        table.row([id.to_string()].into_iter().chain(numbers).chain([now]));
+        table.row([id.to_string()].into_iter().chain(numbers).chain([activity]));
     }
     table
 }

@@ -8,23 +8,23 @@ use carp::MemberId;
 use kv_client::json::shard_map::MovesProgress;
 
 /// The transfer rate is averaged over roughly this period.
-const WINDOW: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// The length of the bar in characters. The whole line fits into 80 columns.
 const BAR_LENGTH: usize = 20;
 
 /// Collects progress reports. All times are measured from when the command began to poll.
 #[derive(Default)]
-pub struct Meter {
-    /// The reports of the last [`WINDOW`], plus the newest report that is older.
+pub struct ProgressMeter {
+    /// The reports of the last [`RATE_WINDOW`], plus the newest report that is older.
     samples: VecDeque<Sample>,
     /// The baseline for estimating the time left: the first report of the current plan or, after a
     /// pause, the last report during that pause.
-    start: Sample,
+    baseline: Sample,
     slots_planned: usize,
     is_paused: bool,
     /// The last counter of imported bytes that each cluster has reported.
-    imported: BTreeMap<MemberId, u64>,
+    imported_bytes_by_cluster: BTreeMap<MemberId, u64>,
     last_progress_at: Duration,
 }
 
@@ -36,14 +36,17 @@ struct Sample {
     bytes: u64,
 }
 
-impl Meter {
+impl ProgressMeter {
     /// Records a report that arrived at `time`.
     pub fn add(&mut self, time: Duration, progress: &MovesProgress) {
         let last = self.samples.back().copied();
         // Counters are compared per cluster, because any cluster may be missing from a report.
         let mut bytes = last.map_or(0, |last| last.bytes);
         for report in progress.reports() {
-            let counter = self.imported.entry(report.id.clone()).or_insert(report.imported_bytes);
+            let counter = self
+                .imported_bytes_by_cluster
+                .entry(report.id.clone())
+                .or_insert(report.imported_bytes);
             bytes += report.imported_bytes.saturating_sub(*counter);
             *counter = report.imported_bytes.max(*counter);
         }
@@ -52,11 +55,11 @@ impl Meter {
             self.last_progress_at = time;
         }
         if progress.paused || last.is_none_or(|last| last.slots_left < sample.slots_left) {
-            self.start = sample;
+            self.baseline = sample;
         }
         (self.slots_planned, self.is_paused) = (progress.slots_planned, progress.paused);
         self.samples.push_back(sample);
-        while self.samples.get(1).is_some_and(|second| second.time + WINDOW <= time) {
+        while self.samples.get(1).is_some_and(|second| second.time + RATE_WINDOW <= time) {
             self.samples.pop_front();
         }
     }
@@ -89,19 +92,20 @@ impl Meter {
         let rate = (last.bytes - first.bytes) as f64 / (last.time - first.time).as_secs_f64();
         let line = format!("{line}, {}/s", format_bytes(rate));
         // Slots arrive in groups, so with a low speed limit none may have arrived within the
-        // window. In that case, estimate from `start`.
-        let since = [first, &self.start]
-            .into_iter()
-            .find(|since| self.start.time <= since.time && last.slots_left < since.slots_left);
-        let Some(since) = since else { return line };
-        let per_slot = (last.time - since.time) / (since.slots_left - last.slots_left) as u32;
-        format!("{line}, {} left", format_duration(per_slot * last.slots_left as u32))
+        // window. In that case, estimate from `baseline`.
+        let earlier = [first, &self.baseline].into_iter().find(|earlier| {
+            self.baseline.time <= earlier.time && last.slots_left < earlier.slots_left
+        });
+        let Some(earlier) = earlier else { return line };
+        let time_per_slot =
+            (last.time - earlier.time) / (earlier.slots_left - last.slots_left) as u32;
+        format!("{line}, {} left", format_duration(time_per_slot * last.slots_left as u32))
     }
 
     /// The first part of the success message: how much was moved, and how long it took. It is empty
     /// if no slot was seen to move.
     pub fn summary(&self, time: Duration) -> String {
-        match (self.start.slots_left, self.samples.back()) {
+        match (self.baseline.slots_left, self.samples.back()) {
             (1.., Some(last)) => format!(
                 "{} slots have moved ({} copied in {}); ",
                 self.slots_planned,
@@ -135,8 +139,15 @@ mod tests {
 
     use super::*;
 
-    /// Adds a report with a plan of 1000 slots. Without `mib`, the destination does not answer.
-    fn add(meter: &mut Meter, seconds: u64, slots_left: usize, mib: Option<u64>, paused: bool) {
+    /// Adds a report with a plan of 1000 slots. `mib` is how many MiB the destination has imported;
+    /// `None` means that it does not answer.
+    fn add(
+        meter: &mut ProgressMeter,
+        seconds: u64,
+        slots_left: usize,
+        mib: Option<u64>,
+        paused: bool,
+    ) {
         let cluster = mib.map_or(json!({ "id": "b", "error": "down" }), |mib| {
             json!({
                 "id": "b", "epoch": 2, "slots_serving": 0, "keys": 0, "imported_keys": 0,
@@ -152,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_rate_and_the_time_left_come_from_successive_reports() {
-        let mut meter = Meter::default();
+        let mut meter = ProgressMeter::default();
         add(&mut meter, 0, 1000, Some(500), false);
         assert_eq!(meter.line(), "[....................] 0 of 1000 slots");
         add(&mut meter, 1, 1000, None, false);
@@ -166,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_pause_does_not_count_for_the_time_left() {
-        let mut meter = Meter::default();
+        let mut meter = ProgressMeter::default();
         add(&mut meter, 0, 1000, Some(0), false);
         add(&mut meter, 600, 1000, Some(0), true);
         assert_eq!(meter.line(), "[....................] 0 of 1000 slots, paused");

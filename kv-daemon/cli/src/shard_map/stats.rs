@@ -5,8 +5,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::args::StatsArgs;
-use crate::cluster::{ask_in_turn, get_json};
-use crate::exit::{CliError, check_answers};
+use crate::cluster::{ask_until_success, get_json};
+use crate::exit::{CliError, require_all_answers};
 use crate::output::{self, Table};
 use crate::session::Session;
 
@@ -15,7 +15,8 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
     let target = format!("/carp/stats?top={}", args.top.max(1));
     let answers = join_all(map.members().iter().map(async |member| {
         let servers = super::servers(member);
-        ask_in_turn(&servers, async |server| get_json(&session.client, server, &target).await).await
+        ask_until_success(&servers, async |server| get_json(&session.client, server, &target).await)
+            .await
     }))
     .await;
 
@@ -31,7 +32,7 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
         ">misdirected",
     ]);
     let mut largest_slots = Table::new(&["cluster", ">slot", ">keys", ">bytes"]);
-    let mut found = Vec::new();
+    let mut reports = Vec::new();
     for (member, answer) in map.members().iter().zip(&answers) {
         let fields = [
             "epoch",
@@ -54,9 +55,9 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
         if let Err(why) = answer {
             session.note(format!("{}: {why}", member.id));
         }
-        found.push(json!({ "name": member.id, "stats": stats, "error": answer.as_ref().err() }));
+        reports.push(json!({ "name": member.id, "stats": stats, "error": answer.as_ref().err() }));
     }
     let shown = if 0 < args.top { &largest_slots } else { &table };
-    output::print_data(session.format, shown, &json!({ "clusters": found }))?;
-    check_answers(&answers)
+    output::print_data(session.format, shown, &json!({ "clusters": reports }))?;
+    require_all_answers(&answers)
 }

@@ -45,7 +45,7 @@ pub async fn put(
     let key = Bytes::copy_from_slice(key);
     let put = Op::RequestPut(PutRequest { key: key.clone(), value, lease, ..Default::default() });
     let (_, after) = write(client, key, options.precondition, put).await?;
-    let Record { mod_revision: revision, version, .. } = after.ok_or_else(unexpected)?;
+    let Record { mod_revision: revision, version, .. } = after.ok_or_else(unexpected_response)?;
     Ok(Put { revision, version, created: version == 1 })
 }
 
@@ -68,7 +68,7 @@ pub async fn delete(
     let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
     match write(client, key, precondition, Op::RequestDeleteRange(delete)).await? {
         (Response::ResponseDeleteRange(response), _) => Ok(deleted(response)),
-        _ => Err(unexpected()),
+        _ => Err(unexpected_response()),
     }
 }
 
@@ -141,16 +141,17 @@ async fn write(
     let response: TxnResponse = call(client, "KV/Txn", &request, Access::Write).await?;
     let mut responses = response.responses.into_iter().filter_map(|it| it.response);
     let Some(Response::ResponseRange(mut read)) = responses.next_back() else {
-        return Err(unexpected());
+        return Err(unexpected_response());
     };
     let record = read.kvs.pop().map(|it| item(it).record);
     match response.succeeded {
-        true => Ok((responses.next().ok_or_else(unexpected)?, record)),
+        true => Ok((responses.next().ok_or_else(unexpected_response)?, record)),
         false => Err(Error::ConditionFailed { current: record.map(|it| it.mod_revision) }),
     }
 }
 
-/// Tries the servers in turn until the timeout. A write is only repeated if it was not applied.
+/// Tries the servers in turn until the timeout. A write is repeated only if it is known that it was
+/// not applied.
 async fn call<R: Message>(
     client: &Client,
     method: &str,
@@ -161,18 +162,20 @@ async fn call<R: Message>(
     // With several servers, give each at most half of the timeout, so that one hung server leaves
     // time for the others.
     let time_per_server = client.settings().timeout / client.settings().servers.len().min(2) as u32;
-    let mut why = "no connection in time".to_owned();
+    let mut last_error = "no connection in time".to_owned();
     loop {
         for server in &client.settings().servers {
             let attempt_deadline = deadline.min(Instant::now() + time_per_server);
             let stream = match timeout_at(attempt_deadline, open(client, server, method)).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => {
-                    why = format!("{server}: {error}");
+                    last_error = format!("{server}: {error}");
                     continue;
                 }
                 Err(_) => continue,
             };
+            // A write that times out cannot be sent to another server, so it gets all the time that
+            // is left.
             let attempt_deadline = if access == Access::Read { attempt_deadline } else { deadline };
             let result = match timeout_at(attempt_deadline, stream.exchange(request)).await {
                 Ok(result) => result.map_err(|status| error_of(status, access)),
@@ -182,13 +185,13 @@ async fn call<R: Message>(
                 }
             };
             match result {
-                Err(Error::Unavailable(error)) => why = format!("{server}: {error}"),
+                Err(Error::Unavailable(error)) => last_error = format!("{server}: {error}"),
                 result => return result,
             }
         }
         sleep(RETRY_INTERVAL).await;
         if deadline <= Instant::now() {
-            return Err(Error::Unavailable(why));
+            return Err(Error::Unavailable(last_error));
         }
     }
 }
@@ -258,6 +261,6 @@ fn revision_of(header: Option<ResponseHeader>) -> u64 {
     header.unwrap_or_default().revision as u64
 }
 
-fn unexpected() -> Error {
+fn unexpected_response() -> Error {
     Error::InvalidAnswer("the responses do not match the transaction's operations".to_owned())
 }

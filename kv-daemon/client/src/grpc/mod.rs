@@ -64,8 +64,8 @@ impl Client {
         // This task ends when the channel and its calls are dropped, or the server closes the
         // connection.
         tokio::spawn(connection);
-        // Ping first, because a hung server still accepts connections, and a write sent to it would
-        // have an unknown outcome.
+        // Ping first to detect a hung server, which still accepts connections. A write sent to such
+        // a server would have an unknown outcome.
         pings
             .ping(Ping::opaque())
             .await

@@ -12,7 +12,7 @@ pub struct AddRequest {
     #[serde(alias = "node_id")]
     pub id: Option<String>,
     /// Whether the node becomes a voter once it has caught up.
-    #[serde(default = "yes")]
+    #[serde(default = "default_voter")]
     pub voter: bool,
 }
 
@@ -34,6 +34,6 @@ pub struct TransferRequest {
     pub id: Option<String>,
 }
 
-fn yes() -> bool {
+fn default_voter() -> bool {
     true
 }

@@ -70,9 +70,9 @@ impl Serialize for EventJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Event { id, key, record, previous } = self.event;
         let mut map = serializer.serialize_map(None)?;
-        bytes_entry(&mut map, "key", "key_b64", key)?;
+        serialize_bytes_entry(&mut map, "key", "key_b64", key)?;
         if let Some(record) = record {
-            value_entry(&mut map, &record.value, self.encoding)?;
+            serialize_value_entry(&mut map, &record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &id.revision)?;
         if let Some(record) = record {
@@ -95,10 +95,10 @@ impl Serialize for ItemJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         if let Some(key) = self.key {
-            bytes_entry(&mut map, "key", "key_b64", key)?;
+            serialize_bytes_entry(&mut map, "key", "key_b64", key)?;
         }
         if self.with_value {
-            value_entry(&mut map, &self.record.value, self.encoding)?;
+            serialize_value_entry(&mut map, &self.record.value, self.encoding)?;
         }
         map.serialize_entry("revision", &self.record.mod_revision)?;
         map.serialize_entry("create_revision", &self.record.create_revision)?;
@@ -111,19 +111,19 @@ impl Serialize for ItemJson<'_> {
 }
 
 /// Serializes the value of a key.
-fn value_entry<M: SerializeMap>(
+fn serialize_value_entry<M: SerializeMap>(
     map: &mut M,
     value: &[u8],
     encoding: ValueEncoding,
 ) -> Result<(), M::Error> {
     match encoding {
-        ValueEncoding::Text => bytes_entry(map, "value", "value_b64", value),
+        ValueEncoding::Text => serialize_bytes_entry(map, "value", "value_b64", value),
         ValueEncoding::Base64 => map.serialize_entry("value", &STANDARD.encode(value)),
     }
 }
 
 /// Serializes bytes as text under `name`, or as base64 under `name_b64` if they are not UTF-8.
-fn bytes_entry<M: SerializeMap>(
+fn serialize_bytes_entry<M: SerializeMap>(
     map: &mut M,
     name: &str,
     name_b64: &str,

@@ -108,7 +108,8 @@ impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
 }
 
 /// Every field that an operation or a compare (a condition of the transaction) can have. Each
-/// `into_*` method takes the fields that it uses, and `finish` rejects any that remain.
+/// `into_*` method takes the fields that it uses, and `reject_unused_fields` rejects any that
+/// remain.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Fields<'a> {
@@ -192,13 +193,13 @@ impl<'a> Fields<'a> {
         let value = decode_value(value, self.value_b64.take(), is_base64)?
             .ok_or("a put needs a `value`")?;
         let key = self.take_key()?.ok_or("a put needs a `key`")?;
-        self.finish("put")?;
+        self.reject_unused_fields("put")?;
         Ok(Operation::Put { key, value })
     }
 
     fn into_delete(mut self: Box<Self>) -> Result<Operation, String> {
         let keys = self.take_keys("delete")?;
-        self.finish("delete")?;
+        self.reject_unused_fields("delete")?;
         // An empty prefix must not delete everything.
         if keys == Keys::Range(KeyRange::default()) {
             return Err(
@@ -211,7 +212,7 @@ impl<'a> Fields<'a> {
     fn into_get(mut self: Box<Self>) -> Result<Operation, String> {
         let key =
             self.take_key()?.ok_or("a get needs a `key`; to read several keys, use `list`")?;
-        self.finish("get")?;
+        self.reject_unused_fields("get")?;
         Ok(Operation::Get(key))
     }
 
@@ -235,7 +236,7 @@ impl<'a> Fields<'a> {
             return Err(format!("`limit` must be between 1 and {LIST_ITEMS_MAX}"));
         }
         let reverse = self.reverse.take().unwrap_or(false);
-        self.finish("list")?;
+        self.reject_unused_fields("list")?;
         Ok(Operation::List(Box::new(ListQuery { range, reverse, after, limit, shape })))
     }
 
@@ -250,7 +251,7 @@ impl<'a> Fields<'a> {
             (Some(_), Some(_)) => return Err("give `ttl` or `lease`, not both".to_owned()),
         };
         let key = self.take_key()?.ok_or("an expire needs a `key`")?;
-        self.finish("expire")?;
+        self.reject_unused_fields("expire")?;
         Ok(Operation::Expire { key, expiry })
     }
 
@@ -288,7 +289,7 @@ impl<'a> Fields<'a> {
             }
         };
         let keys = self.take_keys("compare")?;
-        self.finish("compare")?;
+        self.reject_unused_fields("compare")?;
         Ok(Compare { keys, test })
     }
 
@@ -305,11 +306,11 @@ impl<'a> Fields<'a> {
         let prefix = decode_field("prefix", self.prefix.take(), self.prefix_b64.take())?;
         let start = decode_field("start", self.start.take(), self.start_b64.take())?;
         let end = decode_field("end", self.end.take(), self.end_b64.take())?;
-        let given = [&prefix, &start, &end].into_iter().flatten();
-        if given.clone().any(|limit| KEY_BYTES_MAX < limit.len()) {
+        let given_bounds = [&prefix, &start, &end].into_iter().flatten();
+        if given_bounds.clone().any(|limit| KEY_BYTES_MAX < limit.len()) {
             return Err(format!("a range bound must be at most {KEY_BYTES_MAX} bytes long"));
         }
-        if given.count() == 0 {
+        if given_bounds.count() == 0 {
             return Ok(None);
         }
         let range = KeyRange { start: start.unwrap_or_default(), end: end.unwrap_or_default() };
@@ -325,9 +326,9 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Refuses the fields that were not taken.
-    fn finish(&self, name: &str) -> Result<(), String> {
-        let left = [
+    /// Fails if a field is still set, because the operation or compare `name` does not use it.
+    fn reject_unused_fields(&self, name: &str) -> Result<(), String> {
+        let unused_fields = [
             ("key", self.key.is_some() || self.key_b64.is_some()),
             ("prefix", self.prefix.is_some() || self.prefix_b64.is_some()),
             ("start", self.start.is_some() || self.start_b64.is_some()),
@@ -343,7 +344,7 @@ impl<'a> Fields<'a> {
             ("ttl", self.ttl.is_some()),
             ("lease", self.lease.is_some()),
         ];
-        match left.iter().find(|(_, is_left)| *is_left) {
+        match unused_fields.iter().find(|(_, is_set)| *is_set) {
             Some((field, _)) => Err(format!("`{field}` is not a field of a {name}")),
             None => Ok(()),
         }

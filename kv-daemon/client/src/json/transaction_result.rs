@@ -36,9 +36,9 @@ struct ResultList<'a>(&'a [OperationResult], usize, ValueEncoding);
 impl Serialize for ResultList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut list = serializer.serialize_seq(None)?;
-        let ResultList(mut left, depth, encoding) = *self;
-        while let Some((result, rest)) = left.split_first() {
-            left = rest;
+        let ResultList(mut remaining, depth, encoding) = *self;
+        while let Some((result, rest)) = remaining.split_first() {
+            remaining = rest;
             match result {
                 OperationResult::Put { created, version } => list.serialize_element(
                     &json!({ "put": { "created": created, "version": version } }),
@@ -54,24 +54,25 @@ impl Serialize for ResultList<'_> {
                         with_value: true,
                         encoding,
                     });
-                    list.serialize_element(&Named("get", item))?;
+                    list.serialize_element(&SingleField("get", item))?;
                 }
                 OperationResult::Listed(listed) => {
                     let page = PageJson { listed, cluster: None, encoding };
-                    list.serialize_element(&Named("list", page))?;
+                    list.serialize_element(&SingleField("list", page))?;
                 }
-                OperationResult::Expires { found } => {
+                OperationResult::ExpirySet { found } => {
                     list.serialize_element(&json!({ "expire": { "found": found } }))?;
                 }
-                OperationResult::Transaction { succeeded, results } => {
-                    // Do not trust the count or the depth: the results may come from another node.
+                OperationResult::Transaction { succeeded, result_count } => {
+                    // Do not trust the count or the depth: the results might come from another
+                    // node.
                     let nested_count =
-                        if depth == 1 { 0 } else { left.len().min(*results as usize) };
-                    let (inside, rest) = left.split_at(nested_count);
-                    left = rest;
-                    list.serialize_element(&Named(
+                        if depth == 1 { 0 } else { remaining.len().min(*result_count as usize) };
+                    let (nested, rest) = remaining.split_at(nested_count);
+                    remaining = rest;
+                    list.serialize_element(&SingleField(
                         "transaction",
-                        Inner(*succeeded, ResultList(inside, depth - 1, encoding)),
+                        NestedResult(*succeeded, ResultList(nested, depth - 1, encoding)),
                     ))?;
                 }
             }
@@ -81,9 +82,9 @@ impl Serialize for ResultList<'_> {
 }
 
 /// Serializes as an object with a single field: `{name: value}`.
-struct Named<T>(&'static str, T);
+struct SingleField<T>(&'static str, T);
 
-impl<T: Serialize> Serialize for Named<T> {
+impl<T: Serialize> Serialize for SingleField<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(1))?;
         map.serialize_entry(self.0, &self.1)?;
@@ -92,9 +93,9 @@ impl<T: Serialize> Serialize for Named<T> {
 }
 
 /// The result of a nested transaction: whether it succeeded, and the results of its operations.
-struct Inner<'a>(bool, ResultList<'a>);
+struct NestedResult<'a>(bool, ResultList<'a>);
 
-impl Serialize for Inner<'_> {
+impl Serialize for NestedResult<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(2))?;
         map.serialize_entry("succeeded", &self.0)?;
@@ -106,7 +107,7 @@ impl Serialize for Inner<'_> {
 /// Parses the result of a transaction, as [`ResultJson`] writes it.
 pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
     #[derive(Deserialize)]
-    struct Whole {
+    struct ReceivedTransaction {
         succeeded: bool,
         revision: u64,
         results: Vec<Received>,
@@ -121,11 +122,11 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
         List(ReceivedPage),
         Transaction { succeeded: bool, results: Vec<Received> },
     }
-    fn add(received: Received, all: &mut Vec<OperationResult>) -> Result<(), String> {
+    fn push_flattened(received: Received, all: &mut Vec<OperationResult>) -> Result<(), String> {
         all.push(match received {
             Received::Put { created, version } => OperationResult::Put { created, version },
             Received::Delete { deleted } => OperationResult::Deleted { deleted },
-            Received::Expire { found } => OperationResult::Expires { found },
+            Received::Expire { found } => OperationResult::ExpirySet { found },
             Received::Get(item) => {
                 let record = item.map(|it| it.into_record().ok_or("a value is not valid base64"));
                 OperationResult::Got(record.transpose()?)
@@ -145,19 +146,27 @@ pub(crate) fn parse_result(json: &[u8]) -> Result<TransactionResult, String> {
             }
             Received::Transaction { succeeded, results } => {
                 let at = all.len();
-                all.push(OperationResult::Transaction { succeeded, results: 0 });
-                results.into_iter().try_for_each(|inside| add(inside, all))?;
-                let results = (all.len() - at - 1) as u32;
-                all[at] = OperationResult::Transaction { succeeded, results };
+                all.push(OperationResult::Transaction { succeeded, result_count: 0 });
+                results.into_iter().try_for_each(|nested| push_flattened(nested, all))?;
+                let result_count = (all.len() - at - 1) as u32;
+                all[at] = OperationResult::Transaction { succeeded, result_count };
                 return Ok(());
             }
         });
         Ok(())
     }
-    let whole: Whole = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    let transaction: ReceivedTransaction =
+        serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let mut operations = Vec::new();
-    whole.results.into_iter().try_for_each(|result| add(result, &mut operations))?;
-    Ok(TransactionResult { succeeded: whole.succeeded, revision: whole.revision, operations })
+    transaction
+        .results
+        .into_iter()
+        .try_for_each(|result| push_flattened(result, &mut operations))?;
+    Ok(TransactionResult {
+        succeeded: transaction.succeeded,
+        revision: transaction.revision,
+        operations,
+    })
 }
 
 #[cfg(test)]
@@ -182,7 +191,7 @@ mod tests {
             revision: 9,
             operations: vec![
                 OperationResult::Put { created: true, version: 1 },
-                OperationResult::Transaction { succeeded: false, results: 2 },
+                OperationResult::Transaction { succeeded: false, result_count: 2 },
                 OperationResult::Deleted { deleted: 2 },
                 OperationResult::Got(Some(record)),
                 OperationResult::Got(None),

@@ -1,4 +1,4 @@
-//! Splits the body of a watch into server-sent events. It does not interpret them.
+//! Splits the body of a watch into server-sent events. This module does not interpret the events.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -24,7 +24,7 @@ pub(super) struct Message {
 pub(super) struct MessageReader {
     buffer: BytesMut,
     /// How many bytes at the start of `buffer` are known to contain no newline.
-    searched: usize,
+    searched_bytes: usize,
     message: Message,
 }
 
@@ -62,10 +62,12 @@ impl MessageReader {
 
     /// The next event, if it is complete.
     fn take(&mut self) -> Option<Message> {
-        while let Some(end) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
-            let line = self.buffer.split_to(self.searched + end);
+        while let Some(end) =
+            self.buffer[self.searched_bytes..].iter().position(|byte| *byte == b'\n')
+        {
+            let line = self.buffer.split_to(self.searched_bytes + end);
             self.buffer.advance(1);
-            self.searched = 0;
+            self.searched_bytes = 0;
             let line = String::from_utf8_lossy(&line);
             let line = line.trim_end_matches('\r');
             if line.is_empty() {
@@ -89,7 +91,7 @@ impl MessageReader {
                 _ => {}
             }
         }
-        self.searched = self.buffer.len();
+        self.searched_bytes = self.buffer.len();
         None
     }
 }
@@ -110,12 +112,12 @@ mod tests {
         let expected = [message("7.0", "put", "{\"a\":1}"), message("", "x", "1\n2")];
         for size in 1..text.len() {
             let mut messages = MessageReader::default();
-            let mut found = Vec::new();
+            let mut received = Vec::new();
             for part in text.as_bytes().chunks(size) {
                 messages.push(&Bytes::copy_from_slice(part)).unwrap();
-                found.extend(std::iter::from_fn(|| messages.take()));
+                received.extend(std::iter::from_fn(|| messages.take()));
             }
-            assert_eq!(found, expected, "parts of {size} bytes");
+            assert_eq!(received, expected, "parts of {size} bytes");
         }
     }
 

@@ -1,8 +1,8 @@
 //! Follows the changes of keys. A watch survives restarts and changes of the leader: it reconnects
 //! to any server of the cluster and continues after the last event that it has received.
 //!
-//! It also survives when slots (groups of keys) move to another cluster. A watch of one key, or of
-//! keys with the same hash tag `{tag}`, continues at the new owner. A watch of a range has a
+//! A watch also survives when slots (groups of keys) move to another cluster. A watch of one key,
+//! or of keys with the same hash tag `{tag}`, continues at the new owner. A watch of a range has a
 //! connection to each cluster, and opens one to each cluster that is added.
 
 mod messages;
@@ -31,11 +31,12 @@ use crate::retry::{backoff, random};
 use crate::route_cache::Servers;
 use crate::url::{ServerUrl, push_param};
 
-/// A server sends something at least every 15 seconds. A connection that is silent for this long is
-/// considered broken.
+/// A connection is considered broken if nothing arrives on it for this long. A healthy server sends
+/// an event or a keep-alive message at least every 15 seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 
-/// The start position for a cluster that joins the shard map during the watch.
+/// A position before all changes of a cluster. If a cluster joins the shard map while a watch runs,
+/// the watch resumes after this position there, so that it misses none of that cluster's changes.
 const BEFORE_FIRST_REVISION: &str = "0";
 
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -61,26 +62,27 @@ pub struct Watcher {
 
 impl Client {
     /// Begins to follow changes. If several clusters share a shard map, and the keys can be in any
-    /// of them, the events of all clusters are merged; events are then ordered only within each
+    /// of them, the events of all clusters are merged. Events are then ordered only within each
     /// cluster. Even the events of one key can then arrive out of order while the key moves, but
     /// their revisions always reflect the true order.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let routes = &self.inner.routes;
-        let watch = |servers, scope| ClusterWatch {
+        let new_watch = |servers, scope| ClusterWatch {
             client: self.clone(),
             options: options.clone(),
             servers,
             scope,
             resume_after: options.from.map(|first| id_before(first).to_string()),
-            has_received: false,
-            leaving: Leaving::default(),
+            has_received_message: false,
+            departure: Departure::default(),
             events: sender.clone(),
         };
         if let Some(key) = routing_key(&options.range) {
+            // Called only to fetch the shard map, which `route` needs.
             self.is_sharded().await;
-            watch(routes.route(key).servers, Scope::Slot { slot_epoch: 0 }).spawn();
+            new_watch(routes.route(key).servers, Scope::Slot { slot_epoch: 0 }).spawn();
             return Watcher { events };
         }
         // Fetch the current members first. A member that is discovered later is treated as newly
@@ -93,7 +95,7 @@ impl Client {
             has_checked_shard_map,
             watched: WatchedClusters::default(),
         };
-        let first = watch(routes.all_servers(), scope);
+        let first = new_watch(routes.all_servers(), scope);
         match routes.members().as_slice() {
             [] => first.spawn(),
             members => first.watch_members(members, first.resume_after.as_deref()),
@@ -109,8 +111,8 @@ impl Watcher {
     /// [`Error::Unavailable`] if no server was reachable for the duration of the client's timeout;
     /// the watch keeps trying. Any other error ends the watch of one cluster. After the watches of
     /// all clusters have ended, `next` returns `None`. [`Error::Compacted`] means that events may
-    /// be missing. It is also returned if a cluster leaves the shard map and shuts down before the
-    /// watch has received all its events.
+    /// be missing. That error is also returned if a cluster leaves the shard map and shuts down
+    /// before the watch has received all events of that cluster.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         self.events.recv().await
     }
@@ -126,8 +128,8 @@ struct ClusterWatch {
     /// event, the position just before the start of the watch.
     resume_after: Option<String>,
     /// Whether the current connection has delivered a message, even if only a progress report.
-    has_received: bool,
-    leaving: Leaving,
+    has_received_message: bool,
+    departure: Departure,
     events: mpsc::Sender<Result<Event, Error>>,
 }
 
@@ -149,9 +151,10 @@ enum Scope {
     },
 }
 
-/// Tracks a cluster that leaves the shard map, to tell whether a range watch got all its events.
+/// Tracks a cluster that leaves the shard map, to tell whether a range watch has received all
+/// events of that cluster.
 #[derive(Default)]
-struct Leaving {
+struct Departure {
     /// Whether the cluster itself has said that it is no longer a member.
     has_left: bool,
     /// Whether a server has closed the stream normally. A server does that only after sending all
@@ -199,7 +202,7 @@ impl ClusterWatch {
             let index = self.servers.index(attempt);
             let server = self.servers.list()[index].clone();
             let ended = self.receive_from(&server).await;
-            if std::mem::take(&mut self.has_received) {
+            if std::mem::take(&mut self.has_received_message) {
                 self.servers.prefer(index);
                 (attempt, failing_since) = (0, Instant::now());
             }
@@ -220,9 +223,9 @@ impl ClusterWatch {
                 Ended::Retry(why) => Error::Unavailable(format!("{server}: {why}")),
             };
             attempt += 1;
-            // Check whether the cluster has left the shard map only after all its servers have
-            // failed. As long as one answers, it may still have events that the watch has not
-            // received.
+            // Check whether the cluster has left the shard map only after all servers of the
+            // cluster have failed. As long as one server answers, the cluster might still have
+            // events that the watch has not received.
             if attempt % self.servers.list().len() == 0
                 && 1 < attempt
                 && !self.sync_with_map().await
@@ -273,13 +276,13 @@ impl ClusterWatch {
             let message = match tokio::time::timeout(SILENCE_MAX, messages.next(&mut body)).await {
                 Ok(Ok(Some(message))) => message,
                 Ok(Ok(None)) => {
-                    self.leaving.has_sent_all = true;
+                    self.departure.has_sent_all = true;
                     return Ended::Retry("the server ended the watch".to_owned());
                 }
                 Ok(Err(ended)) => return ended,
                 Err(_) => return Ended::Retry("the server was silent for too long".to_owned()),
             };
-            self.has_received = true;
+            self.has_received_message = true;
             match &*message.kind {
                 "put" | "delete" => {
                     let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
@@ -297,7 +300,7 @@ impl ClusterWatch {
                 self.resume_after = Some(message.id);
             }
             if message.kind == "moved" {
-                return moved(message.data.as_bytes());
+                return parse_redirect(message.data.as_bytes());
             }
         }
     }
@@ -328,7 +331,7 @@ impl ClusterWatch {
                 self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
                 let Some(member) = members.iter().find(|member| member.id == *cluster) else {
                     watched.lock().remove(cluster);
-                    if !(self.leaving.has_left && self.leaving.has_sent_all) {
+                    if !(self.departure.has_left && self.departure.has_sent_all) {
                         let _ = self.events.send(Err(Error::Compacted)).await;
                     }
                     return false;
@@ -338,10 +341,10 @@ impl ClusterWatch {
                 }
             }
             // Switch to the slot's new owner only if the old cluster has left the map. Otherwise
-            // keep waiting for the old cluster, because only it has the changes from before the
-            // move.
+            // keep waiting for the old cluster, because only that cluster has the changes from
+            // before the move.
             (Scope::Slot { .. }, Some(key))
-                if !members.iter().any(|member| self.servers.match_urls(&member.urls)) =>
+                if !members.iter().any(|member| self.servers.have_urls(&member.urls)) =>
             {
                 self.servers = routes.route(key).servers;
             }
@@ -385,8 +388,8 @@ impl ClusterWatch {
                 self.servers = Arc::new(servers);
             }
         }
-        self.leaving.has_left = cluster.as_ref().is_some_and(|it| map.member(it).is_none());
-        self.leaving.has_sent_all &= self.leaving.has_left;
+        self.departure.has_left = cluster.as_ref().is_some_and(|it| map.member(it).is_none());
+        self.departure.has_sent_all &= self.departure.has_left;
         // The client keeps its own map if that is newer.
         let routes = &self.client.inner.routes;
         let _ = routes.update(map);
@@ -410,8 +413,8 @@ impl ClusterWatch {
                         watched: watched.clone(),
                     },
                     resume_after: resume_after.map(str::to_owned),
-                    has_received: false,
-                    leaving: Leaving::default(),
+                    has_received_message: false,
+                    departure: Departure::default(),
                     events: self.events.clone(),
                 };
                 watch.spawn();
@@ -428,7 +431,8 @@ fn id_before(first: EventId) -> EventId {
     }
 }
 
-fn moved(redirect: &[u8]) -> Ended {
+/// Parses the JSON of a redirect into the reason why the connection has ended.
+fn parse_redirect(redirect: &[u8]) -> Ended {
     match Moved::from_json(redirect) {
         Some(moved) => Ended::Moved(moved),
         None => Ended::Fatal(Error::InvalidAnswer("a redirect cannot be parsed".to_owned())),
@@ -440,7 +444,7 @@ fn classify_refusal(reply: &Reply) -> Ended {
     match reply.status.as_u16() {
         410 => Ended::Fatal(Error::Compacted),
         401 | 403 => Ended::Fatal(Error::Denied(problem)),
-        421 => moved(&reply.body),
+        421 => parse_redirect(&reply.body),
         400..=499 => Ended::Fatal(Error::InvalidRequest(problem)),
         _ => Ended::Retry(problem.to_string()),
     }

@@ -31,7 +31,7 @@ impl Default for Limits {
 pub struct View<'a> {
     /// This node.
     pub me: NodeId,
-    /// The leader, as far as this node knows. This may be the node itself.
+    /// The leader, as far as this node knows. This can be the node itself.
     pub leader: Option<NodeId>,
     /// The current term, if this node is the leader and has committed an entry in that term.
     pub leader_term: Option<Term>,
@@ -59,13 +59,13 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Propose this command on this node, with the call's deadline. Result: [`Input::Proposed`] or
-    /// [`Input::NoRoom`].
+    /// [`Input::QuotaReached`].
     Propose(Bytes),
     /// Wait until this node's store has every write acknowledged so far (`read_barrier`). Result:
-    /// [`Input::Barrier`].
-    Barrier,
-    /// Read the store with [`Call::read`](super::Call::read). If it returns an answer, the call has
-    /// ended. Otherwise the result is [`Input::WrongCluster`].
+    /// [`Input::ReadBarrier`].
+    ReadBarrier,
+    /// Read the store with [`Call::read`](super::Call::read). If that method returns an answer, the
+    /// call has ended. Otherwise the result is [`Input::WrongCluster`].
     Read,
     /// Send [`Call::request`](super::Call::request) to the leader, with the call's deadline and
     /// `hops`. If the leader changes meanwhile, stop waiting for the answer shortly afterwards.
@@ -74,7 +74,7 @@ pub enum Step {
         /// The leader.
         to: NodeId,
         /// How many times the request has been forwarded, including this time. The receiver needs
-        /// to know it.
+        /// it to enforce the limit on forwarding.
         hops: u8,
     },
     /// Send [`Call::request`](super::Call::request) to a node of another cluster, with the call's
@@ -86,12 +86,13 @@ pub enum Step {
         /// The URLs of its nodes; may be empty.
         urls: Vec<String>,
         /// How many times the request has been forwarded, including this time. The receiver needs
-        /// to know it.
+        /// it to enforce the limit on forwarding.
         hops: u8,
     },
-    /// Wait until the leader differs from the one in this step's [`View`], or until the time
+    /// Wait before the next attempt, for example for a leader or for a key to finish moving. Stop
+    /// waiting when the leader differs from the one in this step's [`View`], or at the time
     /// `until`. Result in both cases: [`Input::Waited`].
-    WaitForLeader {
+    WaitToRetry {
         /// When to stop waiting.
         until: Time,
     },
@@ -107,16 +108,16 @@ pub enum Input {
     /// Result of [`Step::Propose`]: the outcome of the proposal.
     Proposed(proposals::Outcome<Reply>),
     /// Result of [`Step::Propose`]: the command was not proposed, because the store has reached its
-    /// quota, and the write [needs more memory](crate::quota::needs_room).
-    NoRoom,
-    /// Result of [`Step::Barrier`]: the log index that the store has reached, or why the barrier
-    /// was refused.
-    Barrier(Result<Index, ReadRefusal>),
+    /// quota, and the write [needs more memory](crate::quota::needs_more_memory).
+    QuotaReached,
+    /// Result of [`Step::ReadBarrier`]: the log index that the store has reached, or why the
+    /// barrier was refused.
+    ReadBarrier(Result<Index, ReadRefusal>),
     /// Result of [`Step::Read`]: the key belongs to another cluster.
     WrongCluster,
     /// Result of [`Step::Forward`] and [`Step::ForwardToCluster`].
     Forwarded(Forwarded),
-    /// Result of [`Step::WaitForLeader`].
+    /// Result of [`Step::WaitToRetry`].
     Waited,
     /// The call's deadline passed before the step had a result. A result that arrives later is
     /// ignored.

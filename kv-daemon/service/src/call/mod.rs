@@ -4,14 +4,14 @@
 //! and timers, or the simulator) does that and reports the result ([`Input`]). All rules that
 //! decide what a client may be told are here:
 //!
-//! - A write is sent again only if the earlier attempt was certainly not applied. If that is
-//!   unknown, the call ends with the outcome `unknown`.
-//! - The outcome is `not_applied` only if nothing was proposed or sent, or if Raft or the other
-//!   node reported it.
-//! - A read changes nothing, so it may be retried until its deadline and has no outcome. A
-//!   linearizable read waits for a read barrier and then reads the local store, on any node. Only
-//!   requests that renew or show a lease are forwarded to the leader, which alone knows how much
-//!   time a lease has left.
+//! - A write is sent again only if the earlier attempt was certainly not applied. If the attempt
+//!   might have been applied, the call ends with the outcome `unknown`.
+//! - The outcome is `not_applied` only if nothing was proposed or sent, or if Raft or the node that
+//!   got the forwarded request reported that outcome.
+//! - A read changes nothing, so it is safe to retry until its deadline, and a failed read reports
+//!   no outcome. Any node can serve a linearizable read: the node waits until its store has every
+//!   acknowledged write (a read barrier), and then reads that store. Only requests that renew or
+//!   show a lease are forwarded to the leader, which alone knows how much time a lease has left.
 //! - A request for a key that another cluster owns is forwarded to that cluster. A client that
 //!   keeps its own shard map is told the owner instead. The shard map of this node may be outdated,
 //!   so the store checks ownership again. If the key's slot (group of keys) is just being handed
@@ -23,14 +23,14 @@
 //!   Begin
 //!     |
 //!     v
-//!   attempt <-------------- WaitForLeader <------ no leader, or refused and certainly not applied
+//!   attempt <-------------- WaitToRetry <-------- no leader, or refused and certainly not applied
 //!     |
 //!     |-- key of another cluster -------> ForwardToCluster ---> Answer
 //!     |-- write, this node leads -------> Propose ------------> Answer
 //!     |-- write, another node leads ----> Forward ------------> Answer
-//!     |-- linearizable read ------------> Barrier ------------> Read
+//!     |-- linearizable read ------------> ReadBarrier --------> Read
 //!     |-- stale read -----------------------------------------> Read
-//!     '-- no leader is known -----------> WaitForLeader
+//!     '-- no leader is known -----------> WaitToRetry
 //! ```
 
 mod interface;
@@ -57,9 +57,9 @@ use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, LeaseCommand, Store};
 
-/// How many times a request may be forwarded between nodes. A smaller value fails more requests
-/// while the leader changes. A larger one lets two nodes that each believe the other leads send a
-/// request back and forth for longer.
+/// The maximum number of times that a request is forwarded between nodes. A smaller value fails
+/// more requests while the leader changes. A larger one lets two nodes that each believe the other
+/// leads send a request back and forth for longer.
 pub const HOPS_MAX: u8 = 3;
 
 /// How long a request waits for a leader before it fails. With a shorter wait, clients get errors
@@ -70,8 +70,8 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// retry comes earlier if another leader becomes known.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause before a retry while the key is in the last steps of a move, which take a few commits.
-/// After [`MOVE_PAUSES_MAX`] such pauses, [`RETRY_PAUSE`] is used instead.
+/// The pause before a retry while the key is being handed over to another cluster, which takes a
+/// few commits. After [`MOVE_PAUSES_MAX`] such pauses, [`RETRY_PAUSE`] is used instead.
 const MOVE_PAUSE: Duration = Duration::from_millis(2);
 const MOVE_PAUSES_MAX: u8 = 50;
 
@@ -82,7 +82,7 @@ pub struct Call {
     deadline: Time,
     hops: u8,
     /// How often the call has waited for a move, up to [`MOVE_PAUSES_MAX`].
-    move_pauses: u8,
+    move_pause_count: u8,
     limits: Limits,
     /// The epoch of the client's own shard map, if it keeps one.
     client_epoch: Option<u64>,
@@ -93,7 +93,7 @@ pub struct Call {
     /// This node's term as leader when the read barrier began; `None` if it was not the leader.
     barrier_term: Option<Term>,
     /// When to give up waiting for a leader or for another cluster. Set when the first wait begins.
-    wait_until: Option<Time>,
+    wait_deadline: Option<Time>,
     /// The reason for the current or most recent wait. It is reported if the deadline passes.
     wait_reason: Reason,
 }
@@ -118,13 +118,13 @@ impl Call {
             request,
             deadline,
             hops,
-            move_pauses: 0,
+            move_pause_count: 0,
             limits,
             client_epoch: None,
             target_cluster: None,
             stage: Stage::New,
             barrier_term: None,
-            wait_until: None,
+            wait_deadline: None,
             wait_reason: Reason::NoLeader,
         }
     }
@@ -142,7 +142,7 @@ impl Call {
 
     /// Whether the request has had to wait because its key was moving to another cluster.
     pub fn has_waited_for_move(&self) -> bool {
-        0 < self.move_pauses
+        0 < self.move_pause_count
     }
 
     /// The time by which the client wants an answer.
@@ -164,8 +164,12 @@ impl Call {
             (Stage::Proposing, Input::Proposed(proposed)) => {
                 self.on_proposal_outcome(now, view, proposed)
             }
-            (Stage::Proposing, Input::NoRoom) => self.fail(Reason::Quota, Outcome::NotApplied),
-            (Stage::AtBarrier, Input::Barrier(result)) => self.on_barrier_result(now, view, result),
+            (Stage::Proposing, Input::QuotaReached) => {
+                self.fail(Reason::Quota, Outcome::NotApplied)
+            }
+            (Stage::AtBarrier, Input::ReadBarrier(result)) => {
+                self.on_barrier_result(now, view, result)
+            }
             (Stage::Reading, Input::WrongCluster) => self.attempt(now, view),
             (Stage::Forwarding, Input::Forwarded(result)) => {
                 self.on_forward_result(now, view, result)
@@ -188,7 +192,8 @@ impl Call {
         match &self.request {
             Request::Lease { action, key, .. } => {
                 let is_served = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
-                // The lease may move away while it is read, so ownership is checked afterwards too.
+                // The lease might move to another cluster while it is read, so ownership is checked
+                // afterwards too.
                 let answer = is_served().then(|| self.read_lease(action, now, store))?;
                 is_served().then_some(answer.map_err(Failure::without_outcome))
             }
@@ -302,7 +307,7 @@ impl Call {
         let arrival = Arrival {
             client_epoch: self.client_epoch,
             is_forwarded: 0 < self.hops,
-            has_waited: self.move_pauses == MOVE_PAUSES_MAX,
+            is_move_wait_over: self.move_pause_count == MOVE_PAUSES_MAX,
         };
         match view.ownership.map(|ownership| destination(ownership, &self.request, arrival)) {
             None | Some(Destination::ThisCluster) => {}
@@ -322,14 +327,14 @@ impl Call {
         let Some(leader) = view.leader else {
             return self.wait_for_leader(now, view);
         };
-        if self.request.needs_leader() && leader == view.me && view.leader_term.is_none() {
+        if self.request.is_leader_only_read() && leader == view.me && view.leader_term.is_none() {
             // This node was just elected, and has not yet committed an entry in its term.
             return self.wait_for_leader(now, view);
         }
-        if !self.request.is_write() && (leader == view.me || !self.request.needs_leader()) {
+        if !self.request.is_write() && (leader == view.me || !self.request.is_leader_only_read()) {
             self.barrier_term = view.leader_term;
             self.stage = Stage::AtBarrier;
-            return Step::Barrier;
+            return Step::ReadBarrier;
         }
         if leader != view.me {
             return self.forward(None, |hops| Step::Forward { to: leader, hops });
@@ -417,7 +422,7 @@ impl Call {
             proposals::Outcome::NotApplied => {
                 // A leader has been found since the last wait, so restart the time limit for
                 // waiting.
-                self.wait_until = None;
+                self.wait_deadline = None;
                 self.attempt(now, view)
             }
             proposals::Outcome::Unknown(cause) => {
@@ -461,9 +466,11 @@ impl Call {
         result: Result<Index, ReadRefusal>,
     ) -> Step {
         let reason = match result {
-            // Leadership changed during the barrier, so another leader may have answered it. Only
-            // the current leader may serve this request: start over.
-            Ok(_) if self.request.needs_leader() && view.leader_term != self.barrier_term => {
+            // Leadership changed during the barrier, so another leader may have confirmed the
+            // barrier. Only the current leader may serve this request: start over.
+            Ok(_)
+                if self.request.is_leader_only_read() && view.leader_term != self.barrier_term =>
+            {
                 return self.attempt(now, view);
             }
             Ok(_) => {
@@ -483,11 +490,11 @@ impl Call {
     fn on_forward_result(&mut self, now: Time, view: &View<'_>, result: Forwarded) -> Step {
         match result {
             Forwarded::Broken if self.request.is_write() => {
-                let is_late = self.deadline <= now;
-                let reason = if is_late { Reason::Deadline } else { Reason::LeaderLost };
+                let is_past_deadline = self.deadline <= now;
+                let reason = if is_past_deadline { Reason::Deadline } else { Reason::LeaderLost };
                 self.fail(reason, Outcome::Unknown)
             }
-            // Nothing was sent, or the request is a read: it may be sent again.
+            // Nothing was sent, or the request is a read, so it is safe to send the request again.
             Forwarded::NothingSent | Forwarded::Broken => match self.target_cluster.clone() {
                 Some(cluster) => self.retry_later(now, Reason::Unreachable { cluster }),
                 None => self.wait_for_leader(now, view),
@@ -503,11 +510,11 @@ impl Call {
             ),
             Forwarded::Answered(Err(failure)) => {
                 // If the other node did not report the outcome of a write, the outcome is unknown.
-                let default = match self.request.is_write() {
+                let default_outcome = match self.request.is_write() {
                     true => Outcome::Unknown,
                     false => Outcome::NotApplied,
                 };
-                let outcome = failure.outcome.unwrap_or(default);
+                let outcome = failure.outcome.unwrap_or(default_outcome);
                 // Only the first node retries. If every node on the way retried, the attempts would
                 // multiply.
                 let may_retry = outcome == Outcome::NotApplied && self.hops == 0;
@@ -530,12 +537,12 @@ impl Call {
         self.wait(now, pause, Reason::NoLeader)
     }
 
-    /// Retries when the move of the key's slot may have ended.
+    /// Pauses so that the handover of the key's slot can finish, and then retries.
     fn wait_for_move(&mut self, now: Time) -> Step {
-        if self.move_pauses == MOVE_PAUSES_MAX {
+        if self.move_pause_count == MOVE_PAUSES_MAX {
             return self.retry_later(now, Reason::Moving);
         }
-        self.move_pauses += 1;
+        self.move_pause_count += 1;
         self.wait(now, MOVE_PAUSE, Reason::Moving)
     }
 
@@ -547,14 +554,14 @@ impl Call {
     /// Waits for `pause` and then retries. Once [`LEADER_WAIT_MAX`] has passed since the call first
     /// waited, fails with `reason` instead.
     fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Step {
-        let wait_until = self.deadline.min(now + LEADER_WAIT_MAX);
-        let wait_until = *self.wait_until.get_or_insert(wait_until);
-        if wait_until <= now {
+        let wait_deadline = self.deadline.min(now + LEADER_WAIT_MAX);
+        let wait_deadline = *self.wait_deadline.get_or_insert(wait_deadline);
+        if wait_deadline <= now {
             return self.fail(reason, Outcome::NotApplied);
         }
         self.wait_reason = reason;
         self.stage = Stage::Waiting;
-        Step::WaitForLeader { until: wait_until.min(now + pause) }
+        Step::WaitToRetry { until: wait_deadline.min(now + pause) }
     }
 
     fn on_wait_over(&mut self, now: Time, view: &View<'_>) -> Step {
@@ -592,7 +599,7 @@ fn another_node_may_accept(reason: &Reason) -> bool {
             | Reason::ShuttingDown
             | Reason::Forming
             | Reason::Restoring
-            | Reason::ExpectedElsewhere { .. }
+            | Reason::MemberOfOtherCluster { .. }
             | Reason::Removed { .. }
     )
 }
@@ -612,7 +619,7 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::LeasesEnded { deleted, revision } => Ok(Answer::LeaseRevoked { deleted, revision }),
         Reply::LeaseExists { id } => Err(Reason::LeaseExists { id }),
         Reply::RetryKeyReused => Err(Reason::RetryKeyReused),
-        Reply::TooManyAnswers => Err(Reason::TooManyAnswers),
+        Reply::TooManyRetryKeys => Err(Reason::TooManyRetryKeys),
         Reply::NoRoomForLeases => Err(Reason::Quota),
         Reply::Malformed(why) => Err(Reason::Invalid { why: why.0 }),
         Reply::WrongCluster(WrongCluster::SeveralClusters(owners)) => {
@@ -625,15 +632,16 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
         Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
         Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
-        Reply::Forgotten | Reply::Checkpoint | Reply::Import { .. } => {
+        Reply::AnswersForgotten | Reply::Checkpoint | Reply::Import { .. } => {
             unreachable!("no client request produces this reply")
         }
     }
 }
 
 /// Converts the result of a transaction to the answer for `request`. `None` if the result does not
-/// fit the request. That happens only if another write used the same retry key and had a
-/// fingerprint that was forged to match.
+/// fit the request. The store has then replied with the answer that it kept for a different write
+/// with the same retry key (idempotency key). The store compares hashes of the two commands to
+/// prevent that, so it takes a hash collision.
 fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
     let TransactionResult { succeeded, revision, operations } = &result;
     Some(match (request, *succeeded, &operations[..]) {

@@ -2,9 +2,9 @@
 //! without IO. The data is copied from the source cluster in chunks called pieces. The leader calls
 //! [`Importer::step`], carries out the [`Step`], and passes the result to the next call.
 //!
-//! The next step depends on the store and on the source's last answer. The importer itself keeps
-//! only pacing state. So a new leader continues where the old one stopped, and the proposals of a
-//! deposed leader have no effect.
+//! The next step depends on the store and on the source's last answer. The importer itself
+//! remembers only what it needs to limit the speed of copying. So a new leader continues where the
+//! old one stopped, and late or repeated proposals of a deposed leader do no harm.
 //!
 //! ```text
 //!  destination's log      asks the source         source's log
@@ -44,9 +44,9 @@ const LAST_PIECE_AGE_MAX: Duration = Duration::from_secs(1);
 /// they are copied. If sending the remainder takes too long, the source cancels the move.
 const CATCH_UP_PIECES_MAX: u32 = 200;
 
-/// Under a speed limit, a source spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on pieces. On
-/// busy clusters each piece takes longer, so the pauses between pieces grow too, and copying slows
-/// down.
+/// If the shard map sets a speed limit, the importer pauses between pieces, so that the source
+/// spends at most 1/`DUTY_CYCLE_DIVISOR` of its time on them. On busy clusters each piece takes
+/// longer, so the pauses between pieces grow too, and copying slows down.
 const DUTY_CYCLE_DIVISOR: u32 = 4;
 
 /// The pause after a piece is proportional to how long the piece took, but that time counts only up
@@ -103,16 +103,16 @@ pub struct Importer {
     last: Option<(MoveId, LastStep)>,
     /// When the source was last asked for anything.
     asked_at: Time,
-    /// When the last piece was committed.
+    /// When this cluster last committed a piece (a `Stage` command).
     staged_at: Option<Time>,
     /// How many catch-up pieces were requested since the move began or was last frozen.
     catch_up_pieces: u32,
     /// When the source was asked to freeze the slots of the current move.
     frozen_at: Option<Time>,
     /// See [`Importer::take_freeze_duration`].
-    pause: Option<Duration>,
+    freeze_duration: Option<Duration>,
     /// The store's count of failed moves at the last check.
-    failures: u64,
+    failed_move_count: u64,
     /// The bytes fetched in excess of the speed limit, and when that number was last updated.
     debt: (u64, Time),
 }
@@ -145,7 +145,8 @@ impl Importer {
     fn next_step(&mut self, now: Time, store: &Store, input: Input) -> Step {
         let last = self.last.take();
         if let Some((_, LastStep::Activate)) = last {
-            self.pause = self.frozen_at.filter(|_| input == Input::Done).map(|at| now.since(at));
+            self.freeze_duration =
+                self.frozen_at.filter(|_| input == Input::Done).map(|at| now.since(at));
         }
         if let (Some((_, LastStep::Stage)), Input::Done) = (&last, &input) {
             self.staged_at = Some(now);
@@ -171,13 +172,13 @@ impl Importer {
                 self.follow_source(ownership, store, import, state)
             }
             Input::Answered(ShardAnswer::Piece(piece)) => {
-                self.pay_debt(now, speed_limit(ownership.shard_map(), import));
+                self.update_debt(now, speed_limit(ownership.shard_map(), import));
                 self.debt.0 += piece.len() as u64;
                 self.last = Some((import.id.clone(), LastStep::Stage));
                 propose(MoveCommand::Stage(import.id.clone(), piece))
             }
-            // The source may have lost its quorum after it released the slots. Any of its nodes
-            // that has applied the release can still say so.
+            // The source may have lost its quorum after it released the slots. Any node of the
+            // source that has applied the release can still confirm it, so ask for the outcome.
             Input::Failed if last == LastStep::Release => {
                 ask(ownership, import, ShardRequest::Outcome)
             }
@@ -191,14 +192,14 @@ impl Importer {
     /// If the last step completed a move, returns an upper bound on how long writes to its slots
     /// were blocked.
     pub fn take_freeze_duration(&mut self) -> Option<Duration> {
-        self.pause.take()
+        self.freeze_duration.take()
     }
 
     /// Begins the next move, if there is one.
     fn begin(&mut self, ownership: &Ownership, store: &Store, input: Input) -> Step {
         (self.frozen_at, self.catch_up_pieces) = (None, 0);
         let totals = store.import_totals();
-        if std::mem::replace(&mut self.failures, totals.failed) != totals.failed
+        if std::mem::replace(&mut self.failed_move_count, totals.failed) != totals.failed
             && totals.problem.is_some()
         {
             return Step::Wait(FAILURE_PAUSE);
@@ -213,8 +214,10 @@ impl Importer {
     /// The next step of an import that is still copying data.
     fn copy(&mut self, now: Time, ownership: &Ownership, store: &Store, import: &Import) -> Step {
         let (map, progress) = (ownership.shard_map(), store.import_progress());
-        let is_recent = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
-        if is_recent && (progress.is_up_to_date || CATCH_UP_PIECES_MAX <= self.catch_up_pieces) {
+        let has_recent_piece = self.staged_at.is_some_and(|at| now.since(at) <= LAST_PIECE_AGE_MAX);
+        if has_recent_piece
+            && (progress.is_up_to_date || CATCH_UP_PIECES_MAX <= self.catch_up_pieces)
+        {
             self.catch_up_pieces = 0;
             self.frozen_at.get_or_insert(now);
             return ask(ownership, import, |id| ShardRequest::Export(id, ExportStep::Freeze));
@@ -224,7 +227,7 @@ impl Importer {
         if progress.next.is_past_first_pass() {
             self.catch_up_pieces = self.catch_up_pieces.saturating_add(1);
         } else {
-            let wait = self.pay_debt(now, speed_limit(map, import));
+            let wait = self.update_debt(now, speed_limit(map, import));
             let wait = wait.max(self.pause_after_piece(now, map, import));
             if map.pace().paused {
                 return Step::Wait(IDLE_PAUSE);
@@ -267,9 +270,10 @@ impl Importer {
             // The source does not have the shard map with this move yet.
             (None, false) if next == Cursor::default() => Step::Wait(IDLE_PAUSE),
             // There are two possible causes. Either one of the clusters was restored from a backup,
-            // which makes this import useless. Or a newer leader has already applied the last
-            // piece, which makes the import ready. In the second case `Discard` does nothing,
-            // because a ready import is discarded only after the source has cancelled it.
+            // which makes this import useless. Or a newer leader of this cluster has already
+            // applied the last piece, which makes the import ready. In the second case `Discard`
+            // does nothing, because a ready import is discarded only after the source has cancelled
+            // it.
             (Some(ExportState::Released { .. }) | None, false) => {
                 propose(MoveCommand::Discard(id, ImportProblem::Corrupt))
             }
@@ -283,8 +287,9 @@ impl Importer {
         } else {
             speed_limit(ownership.shard_map(), import)
         };
-        let tenth = limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
-        let bytes_max = self.sizes.piece_bytes.min(tenth);
+        let bytes_per_100_ms =
+            limit.map_or(u32::MAX, |limit| u32::try_from(limit / 10).unwrap_or(u32::MAX));
+        let bytes_max = self.sizes.piece_bytes.min(bytes_per_100_ms);
         ask(ownership, import, |id| ShardRequest::Piece { id, from, bytes_max })
     }
 
@@ -299,7 +304,7 @@ impl Importer {
 
     /// Reduces `debt` by the bytes that the speed limit has allowed since the last call. Returns
     /// the time until `debt` reaches zero.
-    fn pay_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
+    fn update_debt(&mut self, now: Time, bytes_per_s: Option<u64>) -> Duration {
         let Some(bytes_per_s) = bytes_per_s.map(u128::from) else {
             self.debt = (0, now);
             return Duration::ZERO;

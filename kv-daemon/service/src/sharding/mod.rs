@@ -1,9 +1,10 @@
 //! How the leader of a cluster cooperates with the other clusters in its shard map, without IO:
 //!
 //! - It asks them for a [`Report`] from time to time, and follows the newest map
-//!   ([`Report::next_map`]). One of the clusters is the coordinator. Its leader also records
+//!   ([`Report::next_map`]). One of the clusters is the coordinator, whose leader also records
 //!   completed moves in a new map.
-//! - Its [`importer::Importer`] fetches the slots that the map plans to move to this cluster.
+//! - The leader's [`importer::Importer`] fetches the slots (groups of keys) that the map plans to
+//!   move to this cluster.
 //!
 //! A cluster acts only on what another cluster says about itself. Source and destination talk
 //! directly, so a move completes even if the coordinator is down.
@@ -25,7 +26,8 @@ use crate::store::moves::{Cursor, ExportStep, ImportTotals};
 /// cluster asks a node with newer information.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The largest piece that a destination can ask for, unless a single value is larger.
+/// The size limit for a piece (one chunk of a move's data) that a destination asks for. A piece
+/// exceeds it only if a single value is larger.
 const PIECE_BYTES_MAX: u32 = 4 << 20;
 
 /// A request of one cluster to another.
@@ -73,8 +75,8 @@ pub struct Report {
     pub epoch: Epoch,
     /// Its shard map as JSON, if the caller does not have it yet.
     pub map: Option<Bytes>,
-    /// Slots that have moved to this cluster, but that its map does not show there yet; see
-    /// [`Ownership::gained_slots`].
+    /// Slots that have moved to this cluster although its map still shows the old owner, each with
+    /// its slot epoch (the version of its ownership); see [`Ownership::unpublished_own_slots`].
     pub gained: Vec<(Slot, u32)>,
     /// The number of slots that it serves.
     pub slots_serving: u64,
@@ -127,7 +129,7 @@ impl Report {
             cluster: ownership.cluster().clone(),
             epoch: map.epoch(),
             map: (known < map.epoch()).then(|| map.to_json().into()),
-            gained: ownership.gained_slots(),
+            gained: ownership.unpublished_own_slots(),
             slots_serving: ownership.slots_serving() as u64,
             keys: store.key_count(),
             import: ownership.import().cloned(),
@@ -156,7 +158,7 @@ impl Report {
         // Record the new slots of only one cluster per map, so that the epoch rises by exactly one.
         // If a competing map was derived from the same epoch, both maps then have the same new
         // epoch, and the store refuses the one that is applied second.
-        let own = (ownership.cluster(), &ownership.gained_slots());
+        let own = (ownership.cluster(), &ownership.unpublished_own_slots());
         let gained = reports.iter().map(|report| (&report.cluster, &report.gained)).chain([own]);
         gained.filter(|(_, slots)| !slots.is_empty()).find_map(|(cluster, slots)| {
             let mut next = ours.clone();

@@ -3,13 +3,13 @@
 //! answer. So a client can repeat a write whose outcome is unknown.
 //!
 //! The answers are part of the replicated state, and the store looks for a kept answer before it
-//! checks anything else about a write. The leader proposes to forget them after
+//! checks anything else about a write. The leader proposes to forget the answers after
 //! [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR). The store never forgets an answer early
 //! to make room: when full, it refuses new writes that have a retry key.
 //!
-//! When a slot moves, the destination gets a copy of the answer to each write whose first key is in
-//! that slot. A repeated write is sent to the cluster that owns its first key, so it finds the
-//! answer there.
+//! When a slot (group of keys) moves to another cluster, that cluster gets a copy of the answer to
+//! each write whose first key is in that slot. A repeated write is sent to the cluster that owns
+//! its first key, so it finds the answer there.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::store::command::Reply;
 /// | 1 | the kind of command: 6, or 9 if the kept answer omits the values that the command reads |
 /// | varint, n | length of the retry key (1 to 128), the retry key |
 /// | n | the command |
-pub(crate) const ONCE: u8 = 6;
-pub(crate) const ONCE_WITHOUT_VALUES: u8 = 9;
+pub(crate) const WITH_RETRY_KEY: u8 = 6;
+pub(crate) const WITH_RETRY_KEY_NO_VALUES: u8 = 9;
 
 /// The first byte of the command that forgets answers.
 ///
@@ -43,9 +43,9 @@ pub(crate) const ONCE_WITHOUT_VALUES: u8 = 9;
 /// |---|---|
 /// | 1 | the kind of command: 7 |
 /// | varint | forget the answers to all log entries below this index |
-pub(crate) const FORGET: u8 = 7;
+pub(crate) const FORGET_ANSWERS: u8 = 7;
 
-/// How much memory the answers may take: enough for about 200,000 typical answers.
+/// The memory limit for the answers: enough for about 200,000 typical answers.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// The memory overhead of an answer, in addition to its retry key and its results.
@@ -58,16 +58,16 @@ const ENCODED_BYTES_MAX: u64 = 4 << 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answers {
     /// The answers, the oldest first.
-    by_position: OrderedMap<AnswerPosition, Kept>,
+    by_position: OrderedMap<AnswerPosition, PackedAnswer>,
     /// For each retry key: the log index of its answer.
     index_by_key: OrderedMap<RetryKey, u64>,
     bytes: u64,
 }
 
-/// An answer in the store.
+/// A [`KeptAnswer`] in the form in which it is held in memory, with its size.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Kept {
-    /// The result of [`Answered::bytes`].
+struct PackedAnswer {
+    /// The result of [`KeptAnswer::bytes`].
     bytes: u64,
     form: Form,
 }
@@ -81,7 +81,7 @@ enum Form {
     Encoded(Arc<[u8]>),
     /// A large answer. It shares the values that it has read with the store, so neither the write
     /// nor a retry copies them.
-    Decoded(Arc<Answered>),
+    Decoded(Arc<KeptAnswer>),
 }
 
 /// Up to 128 bytes that a client has chosen.
@@ -92,7 +92,7 @@ pub(crate) type AnswerPosition = (u64, RetryKey);
 
 /// The kept answer to one write that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answered {
+pub(crate) struct KeptAnswer {
     /// The log index of the write or, for an answer copied from another cluster, of the entry that
     /// imported it.
     index: u64,
@@ -112,7 +112,7 @@ enum StoredReply {
 }
 
 /// Answers as they are stored in a snapshot, or sent to another cluster.
-pub(crate) type StoredAnswers = Vec<(RetryKey, Answered)>;
+pub(crate) type StoredAnswers = Vec<(RetryKey, KeptAnswer)>;
 
 /// Whether the kept answer includes the values that the write has read. For a put or delete the
 /// values are omitted: if the condition fails, the client only gets the revision.
@@ -129,7 +129,7 @@ pub(crate) fn encode_with_retry_key(
     values: KeepValues,
 ) -> Bytes {
     let mut out = Vec::with_capacity(3 + retry_key.len() + command.len());
-    out.put_u8(if values == KeepValues::Yes { ONCE } else { ONCE_WITHOUT_VALUES });
+    out.put_u8(if values == KeepValues::Yes { WITH_RETRY_KEY } else { WITH_RETRY_KEY_NO_VALUES });
     put_varint(&mut out, retry_key.len() as u64);
     out.put_slice(retry_key);
     out.put_slice(command);
@@ -150,13 +150,13 @@ pub(crate) fn decode_with_retry_key(bytes: &Bytes) -> Result<(Bytes, Bytes), Mal
 }
 
 /// Encodes the command that forgets the answers to entries below an index.
-pub(crate) fn encode_forget(index: Index) -> Bytes {
-    let mut out = vec![FORGET];
+pub(crate) fn encode_forget_answers(index: Index) -> Bytes {
+    let mut out = vec![FORGET_ANSWERS];
     put_varint(&mut out, index.0);
     out.into()
 }
 
-pub(crate) fn decode_forget(bytes: &Bytes) -> Result<Index, Malformed> {
+pub(crate) fn decode_forget_answers(bytes: &Bytes) -> Result<Index, Malformed> {
     let mut reader = Reader::new("command to forget answers", bytes);
     reader.u8("kind")?;
     let index = reader.varint("index")?;
@@ -176,15 +176,16 @@ impl Answers {
     pub fn find(&self, retry_key: &[u8], command: u64) -> Option<Reply> {
         let position =
             self.index_by_key.get(retry_key).map(|index| (*index, RetryKey::new(retry_key)));
-        match position.and_then(|it| self.by_position.get(&it)).map(Kept::to_answered) {
+        match position.and_then(|it| self.by_position.get(&it)).map(PackedAnswer::to_answer) {
             Some(answered) if answered.command == command => Some(answered.reply.into()),
             Some(_) => Some(Reply::RetryKeyReused),
-            None if BYTES_MAX < self.bytes => Some(Reply::TooManyAnswers),
+            None if BYTES_MAX < self.bytes => Some(Reply::TooManyRetryKeys),
             None => None,
         }
     }
 
-    /// Keeps the reply to a command that was carried out.
+    /// Keeps the reply to a command that was carried out. Unless `keeps_values` is set, the values
+    /// that its `Get` operations have read are left out.
     pub fn keep(
         &mut self,
         retry_key: &[u8],
@@ -204,28 +205,29 @@ impl Answers {
                 }
             }
         }
-        let answered = Answered { index: index.0, command, routing_key, reply };
+        let answered = KeptAnswer { index: index.0, command, routing_key, reply };
         self.insert(RetryKey::new(retry_key), answered);
     }
 
-    /// Keeps an answer that was copied from another cluster by the log entry at `index`. If the
-    /// retry key is already in use here, a retry gets this cluster's answer, or is refused as a
-    /// different write. In both cases it is not carried out twice.
-    pub fn keep_copy(&mut self, key: RetryKey, answered: Answered, index: Index) {
+    /// Keeps an answer that was copied from another cluster by the log entry at `index`. If this
+    /// cluster already has an answer for the retry key, it keeps its own answer. A retry then gets
+    /// that answer, or is refused as a different write. In both cases the write is not carried out
+    /// twice.
+    pub fn keep_imported(&mut self, key: RetryKey, answered: KeptAnswer, index: Index) {
         let position = self.index_by_key.get(&key).map(|index| (*index, key.clone()));
         let answered = match position.and_then(|it| self.by_position.remove(&it)) {
             Some(own) => {
                 self.bytes -= own.bytes;
-                own.to_answered()
+                own.to_answer()
             }
             None => answered,
         };
-        self.insert(key, Answered { index: index.0, ..answered });
+        self.insert(key, KeptAnswer { index: index.0, ..answered });
     }
 
-    /// Whether there is room for answers copied from other clusters. Copies have a higher limit
-    /// than new answers, so that clients cannot block a move by filling the table.
-    pub fn has_room_for_copies(&self) -> bool {
+    /// Whether there is room for answers copied from other clusters. Such answers have a higher
+    /// limit than new ones, so that clients cannot block a move by using up the room.
+    pub fn has_room_for_imports(&self) -> bool {
         self.bytes < 4 * BYTES_MAX
     }
 
@@ -233,13 +235,13 @@ impl Answers {
     pub fn after(
         &self,
         position: Option<&AnswerPosition>,
-    ) -> impl Iterator<Item = (&AnswerPosition, Answered)> {
+    ) -> impl Iterator<Item = (&AnswerPosition, KeptAnswer)> {
         let kept = self.by_position.range(position.map_or(Bound::Unbounded, Bound::Excluded));
-        kept.map(|(position, kept)| (position, kept.to_answered()))
+        kept.map(|(position, kept)| (position, kept.to_answer()))
     }
 
-    fn insert(&mut self, key: RetryKey, answered: Answered) {
-        let (index, kept) = (answered.index, Kept::new(&key, answered));
+    fn insert(&mut self, key: RetryKey, answered: KeptAnswer) {
+        let (index, kept) = (answered.index, PackedAnswer::new(&key, answered));
         self.bytes += kept.bytes;
         self.by_position.append((index, key.clone()), kept);
         self.index_by_key.insert(key, index);
@@ -306,29 +308,29 @@ pub(crate) fn is_retry_key(key: &Key) -> bool {
     (1..=RETRY_KEY_BYTES_MAX).contains(&key.as_bytes().len())
 }
 
-impl Kept {
-    fn new(key: &RetryKey, answered: Answered) -> Kept {
+impl PackedAnswer {
+    fn new(key: &RetryKey, answered: KeptAnswer) -> PackedAnswer {
         let bytes = answered.bytes(key);
         if ENCODED_BYTES_MAX < bytes {
-            return Kept { bytes, form: Form::Decoded(Arc::new(answered)) };
+            return PackedAnswer { bytes, form: Form::Decoded(Arc::new(answered)) };
         }
         let mut encoded = Vec::with_capacity(bytes as usize);
         codec::encode(&(key, answered), &mut encoded);
-        Kept { bytes, form: Form::Encoded(encoded.into()) }
+        PackedAnswer { bytes, form: Form::Encoded(encoded.into()) }
     }
 
-    fn to_answered(&self) -> Answered {
+    fn to_answer(&self) -> KeptAnswer {
         match &self.form {
             Form::Encoded(bytes) => {
-                let decoded = codec::decode::<(RetryKey, Answered)>(bytes);
-                decoded.expect("`Kept::new` has encoded these bytes").1
+                let decoded = codec::decode::<(RetryKey, KeptAnswer)>(bytes);
+                decoded.expect("`PackedAnswer::new` has encoded these bytes").1
             }
-            Form::Decoded(answered) => Answered::clone(answered),
+            Form::Decoded(answered) => KeptAnswer::clone(answered),
         }
     }
 }
 
-impl Answered {
+impl KeptAnswer {
     /// About how much memory the answer takes.
     pub fn bytes(&self, key: &RetryKey) -> u64 {
         let results = match &self.reply {
@@ -342,8 +344,10 @@ impl Answered {
             }
             _ => 0,
         };
+        // 64 is the estimated overhead of a result, and 100 (above) that of a listed item.
         let results: u64 = results.iter().map(|result| 64 + bytes(result)).sum();
         let routing_key = self.routing_key.as_ref().map_or(0, |key| key.as_bytes().len());
+        // The retry key counts twice, because both maps of `Answers` hold it.
         ANSWER_OVERHEAD_BYTES + (2 * key.as_bytes().len() + routing_key) as u64 + results
     }
 }
@@ -358,7 +362,7 @@ impl StoredReply {
             Reply::LeasesEnded { deleted, revision } => {
                 Some(StoredReply::LeasesEnded { deleted: *deleted, revision: *revision })
             }
-            // The command was refused, so it may be tried again.
+            // The command was refused. No answer is kept, so a retry executes the command again.
             _ => None,
         }
     }

@@ -23,24 +23,24 @@ pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
 
 /// Decodes a value, which must use up all of `bytes`. The error says what is wrong with them.
 ///
-/// bincode allocates memory for a length prefix before it checks that the bytes exist, up to a
-/// limit that must be a compile-time constant. Shorter inputs get lower limits, so that a corrupt
-/// length does not exhaust the memory.
+/// bincode allocates memory for a length prefix before it checks that the bytes exist. Its only
+/// safeguard is a size limit, which must be a compile-time constant. Shorter inputs get lower
+/// limits, so that a corrupt length does not exhaust the memory.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     /// bincode charges 8 bytes against the limit for each number, even one encoded in a single
     /// byte.
     const fn limit(encoded: usize) -> usize {
         8 * encoded
     }
-    const TINY: usize = 128 << 10;
-    const SHORT: usize = 4 << 20;
-    const LONG: usize = 128 << 20;
-    let decoded = if bytes.len() <= TINY {
-        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(TINY) }>())
-    } else if bytes.len() <= SHORT {
-        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(SHORT) }>())
-    } else if bytes.len() <= LONG {
-        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(LONG) }>())
+    const TINY_BYTES_MAX: usize = 128 << 10;
+    const SHORT_BYTES_MAX: usize = 4 << 20;
+    const LONG_BYTES_MAX: usize = 128 << 20;
+    let decoded = if bytes.len() <= TINY_BYTES_MAX {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(TINY_BYTES_MAX) }>())
+    } else if bytes.len() <= SHORT_BYTES_MAX {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(SHORT_BYTES_MAX) }>())
+    } else if bytes.len() <= LONG_BYTES_MAX {
+        decode_from_slice(bytes, FORMAT.with_limit::<{ limit(LONG_BYTES_MAX) }>())
     } else {
         decode_from_slice(bytes, FORMAT.with_limit::<{ limit(BYTES_MAX) }>())
     };

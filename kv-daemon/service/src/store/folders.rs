@@ -29,7 +29,7 @@ impl Store {
             Some(Bytes::copy_from_slice(&key[..=prefix_len + at]))
         };
         let mut rest = query.clone();
-        let skip = |rest: &mut ListQuery, item: Bytes| match folder_of(&item) {
+        let continue_after = |rest: &mut ListQuery, item: Bytes| match folder_of(&item) {
             // Ascending: jump past all keys of the subfolder. Descending needs no jump, because
             // those keys are all greater than the subfolder's name.
             Some(folder) if !rest.reverse => {
@@ -40,7 +40,7 @@ impl Store {
             _ => rest.after = Some(item),
         };
         if let Some(after) = rest.after.take() {
-            skip(&mut rest, after);
+            continue_after(&mut rest, after);
         }
         let (mut page, mut bytes) = (FolderPage::default(), 0);
         loop {
@@ -59,7 +59,7 @@ impl Store {
                 return page;
             }
             page.items.push((item.clone(), record));
-            skip(&mut rest, item);
+            continue_after(&mut rest, item);
         }
     }
 }

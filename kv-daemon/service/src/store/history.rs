@@ -24,8 +24,8 @@ const CHANGE_OVERHEAD_BYTES: u64 = 196;
 /// exists because a node sends no heartbeats while it compacts.
 const COMPACTED_CHANGES_MAX: usize = 100_000;
 
-/// Changes are large, and a write copies the last leaf if a view shares it. So the history has
-/// narrower nodes than the other maps.
+/// The B-tree of the history has narrower nodes than the other maps. Changes are large, and a write
+/// has to copy the last leaf whenever a clone of the store shares that leaf.
 const CHANGES_PER_LEAF: usize = 16;
 
 /// The changes of the revisions from `first` on.
@@ -78,16 +78,16 @@ impl History {
     /// Adds a change at this revision, which must not be lower than the revision of the last
     /// change.
     pub fn push(&mut self, revision: u64, change: Change) {
-        let is_same = self.last.revision == revision && self.changes.len() != 0;
-        let number = if is_same { self.last.number + 1 } else { 0 };
+        let is_same_revision = self.last.revision == revision && self.changes.len() != 0;
+        let number = if is_same_revision { self.last.number + 1 } else { 0 };
         self.last = EventId { revision, number };
         self.bytes += change.bytes();
         self.changes.append(self.last, change);
     }
 
     /// Sets the lease in the last change, if that change is a put of this key at this revision. A
-    /// put with a lease is two operations (put, then expire); this makes the put's event show the
-    /// lease.
+    /// put with a lease is two operations (put, then expire). Without this method, the put's event
+    /// would not show the lease.
     pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
         if self.last.revision == revision
             && let Some(change) = self.changes.get_mut(&self.last)
@@ -146,8 +146,8 @@ impl History {
             true
         });
         self.first = first;
-        // The history can end up empty, because moving slots between clusters raises the revision
-        // without changing any key.
+        // The history can end up empty, because moving slots (groups of keys) between clusters
+        // raises the revision without changing any key.
         if self.changes.len() == 0 {
             self.last = EventId::default();
         }

@@ -6,9 +6,9 @@
 //! leases by this number, so a late proposal cannot end a newer lease with the same id. A key with
 //! its own time to live gets a private lease without an id.
 //!
-//! If several clusters share the keys, each lease has a routing key, which the client supplies when
-//! it requests the lease. The lease belongs to that key's slot, and moves with that slot
-//! ([`super::moves`]).
+//! If several clusters share the keys, the client supplies a key when it requests a lease. That key
+//! is the lease's routing key. The lease belongs to the slot (group of keys) of its routing key,
+//! and moves with that slot ([`super::moves`]).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -33,18 +33,18 @@ use crate::store::transaction::RANGE_KEYS_MAX;
 /// The first byte of a [`LeaseCommand`].
 pub(crate) const LEASES: u8 = 5;
 
-/// About how much memory the leases and the names of their keys may take. Beyond this limit, new
-/// leases are refused.
+/// About how much memory the leases and the names of their keys are allowed to take. Beyond this
+/// limit, new leases are refused.
 const BYTES_MAX: u64 = 256 << 20;
 
 /// The memory overhead of a lease, or of a key with a lease, in addition to the name of the key.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
-/// How many keys a lease may have. The limit exists because all its keys are deleted in one step
-/// when the lease ends.
+/// The maximum number of keys of a lease. The limit exists because all these keys are deleted in
+/// one step when the lease ends.
 const KEYS_MAX: u64 = RANGE_KEYS_MAX as u64;
 
-/// How many keys of a lease are listed.
+/// How many keys of a lease a [`LeaseInfo`] lists at most.
 const KEYS_LISTED_MAX: usize = 1000;
 
 /// A command about leases. In the encoding below, `int` is a LEB128 integer and `n` is a run of raw
@@ -105,17 +105,18 @@ pub(crate) struct Leases {
     /// All leases, by internal number.
     all: OrderedMap<u64, Lease>,
     /// Maps the id of a lease to its internal number.
-    numbers: OrderedMap<u64, u64>,
-    /// The keys of each lease, by its number.
+    number_by_id: OrderedMap<u64, u64>,
+    /// The keys of each lease, by the lease's internal number.
     keys: OrderedMap<(u64, Key), ()>,
     /// Maps each key that has a lease to the internal number of that lease.
-    of_key: OrderedMap<Key, u64>,
-    /// The number of the newest lease.
+    number_by_key: OrderedMap<Key, u64>,
+    /// The internal number of the newest lease.
     last_number: u64,
     /// The last id that the store has chosen. The store never chooses an id twice: a client that
     /// does not know yet that its lease has ended must not end the lease of another client.
     last_id: u64,
-    /// The size of the names of all keys with a lease, and of all routing keys.
+    /// The total length of all keys that have a lease (without their values), and of all routing
+    /// keys.
     key_bytes: u64,
 }
 
@@ -198,18 +199,18 @@ impl Leases {
     /// Whether new leases are refused, including the private leases of keys with their own time to
     /// live.
     pub fn are_full(&self) -> bool {
-        let entries = self.all.len() + self.of_key.len();
+        let entries = self.all.len() + self.number_by_key.len();
         BYTES_MAX < self.key_bytes + ENTRY_OVERHEAD_BYTES * entries as u64
     }
 
-    /// The lease with this number.
+    /// The lease with this internal number.
     pub fn get(&self, number: u64) -> Option<&Lease> {
         self.all.get(&number)
     }
 
-    /// The number of the lease with this id.
+    /// The internal number of the lease with this id.
     pub fn number_of(&self, id: u64) -> Option<u64> {
-        self.numbers.get(&id).copied()
+        self.number_by_id.get(&id).copied()
     }
 
     /// Checks that these leases exist and have room for more keys. `ids` has one entry for each key
@@ -229,7 +230,7 @@ impl Leases {
     }
 
     /// Whether there has ever been a lease.
-    pub fn were_used(&self) -> bool {
+    pub fn were_ever_granted(&self) -> bool {
         (self.last_number, self.last_id) != (0, 0)
     }
 
@@ -240,19 +241,20 @@ impl Leases {
 
     /// The lease of a key.
     pub fn of_key(&self, key: &[u8]) -> Option<&Lease> {
-        self.all.get(self.of_key.get(key)?)
+        self.all.get(self.number_by_key.get(key)?)
     }
 
-    /// The leases that have an id, each with its number.
-    pub fn with_ids(&self) -> impl Iterator<Item = (u64, &Lease)> {
-        self.numbers.iter().filter_map(|(_, number)| Some((*number, self.all.get(number)?)))
+    /// The leases that clients have granted, each with its internal number. Private leases, which
+    /// have no id, are left out.
+    pub fn client_leases(&self) -> impl Iterator<Item = (u64, &Lease)> {
+        self.number_by_id.iter().filter_map(|(_, number)| Some((*number, self.all.get(number)?)))
     }
 
-    /// Adds a lease without keys, and returns its number.
+    /// Adds a lease without keys, and returns its internal number.
     pub fn grant(&mut self, lease: Lease) -> u64 {
         self.last_number += 1;
         if lease.id != 0 {
-            self.numbers.insert(lease.id, self.last_number);
+            self.number_by_id.insert(lease.id, self.last_number);
         }
         self.key_bytes += lease.routing_key_bytes();
         self.all.insert(self.last_number, Lease { key_count: 0, ..lease });
@@ -270,27 +272,27 @@ impl Leases {
     /// a request that reaches the wrong cluster does not renew or end an unrelated lease with the
     /// same id.
     fn new_id(&mut self, cluster: Option<&MemberId>) -> u64 {
-        let begin = cluster.map_or(0, |name| {
+        let id_base = cluster.map_or(0, |name| {
             // Many JSON parsers keep only 53 bits of a number: use 20 bits for the hash and 32 for
             // the counter.
             (XxHash64::oneshot(0, name.as_str().as_bytes()) >> 44) << 32
         });
         // Skip ids that clients have chosen.
-        let free = (self.last_id.max(begin) + 1..).find(|id| self.number_of(*id).is_none());
-        self.last_id = free.expect("the 2^64 ids never run out");
+        let free_id = (self.last_id.max(id_base) + 1..).find(|id| self.number_of(*id).is_none());
+        self.last_id = free_id.expect("the 2^64 ids never run out");
         self.last_id
     }
 
     /// Detaches a key from its lease, because the key was written or deleted, or gets another
     /// lease.
     pub fn detach(&mut self, key: &[u8]) {
-        if self.of_key.len() == 0 {
+        if self.number_by_key.len() == 0 {
             return;
         }
-        let Some(number) = self.of_key.remove(key) else { return };
+        let Some(number) = self.number_by_key.remove(key) else { return };
         self.keys.remove(&(number, Key::new(key)));
         self.key_bytes -= key.len() as u64;
-        let lease = self.all.get_mut(&number).expect("a key belongs to a lease that exists");
+        let lease = self.all.get_mut(&number).expect("the lease of a key is missing");
         lease.key_count -= 1;
         if lease.id == 0 {
             self.all.remove(&number);
@@ -300,10 +302,10 @@ impl Leases {
     /// Attaches a key that has no lease.
     pub fn attach(&mut self, key: &[u8], number: u64) {
         self.key_bytes += key.len() as u64;
-        let lease = self.all.get_mut(&number).expect("a key is only given to a lease that exists");
+        let lease = self.all.get_mut(&number).expect("cannot attach a key to a missing lease");
         lease.key_count += 1;
         self.keys.insert((number, Key::new(key)), ());
-        self.of_key.insert(Key::new(key), number);
+        self.number_by_key.insert(Key::new(key), number);
     }
 
     /// The keys of a lease, in order.
@@ -317,7 +319,7 @@ impl Leases {
         let keys: Vec<Key> = self.keys(number).cloned().collect();
         keys.iter().for_each(|key| self.detach(key.as_bytes()));
         if let Some(lease) = self.all.remove(&number) {
-            self.numbers.remove(&lease.id);
+            self.number_by_id.remove(&lease.id);
             self.key_bytes -= lease.routing_key_bytes();
         }
     }
@@ -327,7 +329,11 @@ impl Leases {
             last_number: self.last_number,
             last_id: self.last_id,
             all: self.all.iter().map(|(number, lease)| (*number, lease.clone())).collect(),
-            keys: self.of_key.iter().map(|(key, number)| (key.to_bytes(), *number)).collect(),
+            keys: self
+                .number_by_key
+                .iter()
+                .map(|(key, number)| (key.to_bytes(), *number))
+                .collect(),
         }
     }
 
@@ -345,14 +351,14 @@ impl Leases {
                 return Err("the numbers of the leases are not in order");
             }
             last = number;
-            if lease.id != 0 && leases.numbers.insert(lease.id, number).is_some() {
+            if lease.id != 0 && leases.number_by_id.insert(lease.id, number).is_some() {
                 return Err("two leases have the same id");
             }
             leases.key_bytes += lease.routing_key_bytes();
             leases.all.insert(number, lease);
         }
         for (key, number) in stored.keys {
-            let last = leases.of_key.range_down(Bound::Unbounded::<&[u8]>).next();
+            let last = leases.number_by_key.range_down(Bound::Unbounded::<&[u8]>).next();
             let is_in_order = last.is_none_or(|(last, _)| last.as_bytes() < &key[..]);
             let is_valid = (1..=KEY_BYTES_MAX).contains(&key.len());
             if !is_in_order || !is_valid {
@@ -432,20 +438,21 @@ impl Store {
         }
     }
 
-    /// Whether a lease must not change now, because its slot is in the last steps of a move. A
-    /// private lease also counts as moving while this cluster does not serve its key.
+    /// Whether a lease must not change now, because its slot is frozen (closed to writes) for the
+    /// last steps of a move to another cluster. A private lease also counts as moving while this
+    /// cluster does not serve its key.
     pub(super) fn is_lease_moving(&self, number: u64) -> bool {
         let Some((ownership, lease)) = self.ownership.as_ref().zip(self.leases.get(number)) else {
             return false;
         };
-        let state_of = |key: &Key| ownership.state_of(key.as_bytes());
+        let state_of_key = |key: &Key| ownership.state_of_key(key.as_bytes());
         match lease.id {
             0 => self
                 .leases
                 .keys(number)
-                .map(state_of)
+                .map(state_of_key)
                 .any(|state| state == SlotState::Frozen || !state.is_served()),
-            _ => lease.routing_key.as_ref().map(state_of) == Some(SlotState::Frozen),
+            _ => lease.routing_key.as_ref().map(state_of_key) == Some(SlotState::Frozen),
         }
     }
 
@@ -472,7 +479,12 @@ impl Store {
 
     /// The lease ids greater than `after`, in order, at most `limit`.
     pub(crate) fn lease_ids(&self, after: u64, limit: usize) -> Vec<u64> {
-        self.leases.numbers.range(Bound::Excluded(&after)).take(limit).map(|(id, _)| *id).collect()
+        self.leases
+            .number_by_id
+            .range(Bound::Excluded(&after))
+            .take(limit)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// The lease of a key: its id and its time to live in milliseconds. The id is 0 if the key has

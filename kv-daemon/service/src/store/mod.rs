@@ -17,10 +17,11 @@
 //!   states of a key have the same `mod_revision`, even if the key was deleted in between.
 //! - `1 <= create_revision <= mod_revision <= revision` and `1 <= version`.
 //! - If several clusters share a shard map, keys of other clusters are neither read nor written. A
-//!   write checks ownership when it is applied. A read checks it in the same view that it reads
-//!   from. While slots (groups of keys, see `carp`) move, the map also contains keys that this
-//!   cluster does not serve ([`moves`]). No read sees them, and their revisions may be higher than
-//!   the store's. The store's revision rises whenever the cluster starts or stops serving slots.
+//!   write checks ownership when it is applied. A read checks ownership in the same view that it
+//!   reads from. While slots (groups of keys, see `carp`) move, the map also contains keys that
+//!   this cluster does not serve ([`moves`]). No read sees those keys, and their revisions can be
+//!   higher than the store's. The store's revision rises whenever the cluster starts or stops
+//!   serving slots.
 
 pub(crate) mod answers;
 mod codec;
@@ -49,7 +50,8 @@ use raft_core::types::{Index, LogPosition};
 use crate::key_range::KeyRange;
 use crate::request::{LIST_ITEMS_MAX, ListQuery, ListShape, Listed, Record};
 use crate::store::answers::{
-    Answers, FORGET, ONCE, ONCE_WITHOUT_VALUES, decode_forget, decode_with_retry_key, fingerprint,
+    Answers, FORGET_ANSWERS, WITH_RETRY_KEY, WITH_RETRY_KEY_NO_VALUES, decode_forget_answers,
+    decode_with_retry_key, fingerprint,
 };
 use crate::store::command::{COMPACT, Command, Reply, TRANSACTION, decode_compact};
 pub use crate::store::history::Compacted;
@@ -109,12 +111,12 @@ pub enum LogCommand {
     Transaction(Command, usize),
     /// Follow a shard map.
     SetMap(SetMap),
-    /// A step of moving slots to another cluster.
+    /// A step of moving slots from one cluster to another.
     Move(Box<MoveCommand>),
     /// A command about leases.
     Lease(LeaseCommand),
     /// A transaction or lease command that has a retry key, and so is executed only once.
-    Once {
+    WithRetryKey {
         /// The idempotency key that the client sends with every retry of this command.
         retry_key: Bytes,
         /// A hash of the command, to detect that a retry key is reused for a different command.
@@ -127,7 +129,7 @@ pub enum LogCommand {
     /// Forget the changes before this revision.
     Compact(u64),
     /// Forget the saved answers to log entries below this index.
-    Forget(Index),
+    ForgetAnswers(Index),
     /// Keep a clone of the store at this log index, so that the replicas can be compared.
     Checkpoint,
 }
@@ -143,17 +145,17 @@ impl LogCommand {
             Some(&MOVE) => MoveCommand::decode(bytes).map(|it| LogCommand::Move(Box::new(it))),
             Some(&LEASES) => LeaseCommand::decode(bytes).map(LogCommand::Lease),
             Some(&COMPACT) => decode_compact(bytes).map(LogCommand::Compact),
-            Some(&FORGET) => decode_forget(bytes).map(LogCommand::Forget),
+            Some(&FORGET_ANSWERS) => decode_forget_answers(bytes).map(LogCommand::ForgetAnswers),
             Some(&CHECKPOINT) if bytes.len() == 1 => Ok(LogCommand::Checkpoint),
-            Some(&kind @ (ONCE | ONCE_WITHOUT_VALUES)) => {
+            Some(&kind @ (WITH_RETRY_KEY | WITH_RETRY_KEY_NO_VALUES)) => {
                 let (retry_key, command) = decode_with_retry_key(bytes)?;
                 let fingerprint = fingerprint(&command);
                 let command = match command.first() {
                     Some(&LEASES) => LogCommand::Lease(LeaseCommand::decode(&command)?),
                     _ => LogCommand::Transaction(Command::decode(&command)?, bytes.len()),
                 };
-                let (keeps_values, command) = (kind == ONCE, Box::new(command));
-                Ok(LogCommand::Once { retry_key, fingerprint, keeps_values, command })
+                let (keeps_values, command) = (kind == WITH_RETRY_KEY, Box::new(command));
+                Ok(LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command })
             }
             _ => Ok(LogCommand::Transaction(Command::decode(bytes)?, bytes.len())),
         }
@@ -163,7 +165,9 @@ impl LogCommand {
     /// with a retry key, the kind of the wrapped command is checked.
     pub fn is_known(command: &Bytes) -> bool {
         let inner = match command.first() {
-            Some(&(ONCE | ONCE_WITHOUT_VALUES)) => decode_with_retry_key(command).ok(),
+            Some(&(WITH_RETRY_KEY | WITH_RETRY_KEY_NO_VALUES)) => {
+                decode_with_retry_key(command).ok()
+            }
             _ => None,
         };
         let command = inner.as_ref().map_or(command, |(_, inner)| inner);
@@ -179,12 +183,12 @@ impl LogCommand {
     pub fn is_short(&self) -> bool {
         match self {
             LogCommand::Transaction(command, _) => command.is_short(),
-            LogCommand::Once { command, .. } => command.is_short(),
+            LogCommand::WithRetryKey { command, .. } => command.is_short(),
             LogCommand::Move(command) => command.is_short(),
             LogCommand::SetMap(_)
             | LogCommand::Lease(_)
             | LogCommand::Compact(_)
-            | LogCommand::Forget(_)
+            | LogCommand::ForgetAnswers(_)
             | LogCommand::Checkpoint => false,
         }
     }
@@ -217,11 +221,12 @@ impl Store {
             LogCommand::SetMap(command) => return self.set_map(command),
             LogCommand::Move(command) => return self.apply_move(*command, at.index),
             LogCommand::Lease(command) => return self.apply_lease(command, at.term),
-            LogCommand::Once { retry_key, fingerprint, keeps_values, command } => {
+            LogCommand::WithRetryKey { retry_key, fingerprint, keeps_values, command } => {
                 if let Some(reply) = self.answers.find(&retry_key, fingerprint) {
                     return reply;
                 }
-                // Only the owner of the first key knows whether the command was carried out.
+                // The answer is kept by the cluster that owns the command's first key, so only that
+                // cluster knows whether the command was carried out.
                 let first_key = command.first_key().map(|key| Key::new(hashed_part(key)));
                 if first_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
                     return Reply::WrongCluster(WrongCluster::Elsewhere);
@@ -235,9 +240,9 @@ impl Store {
                 self.compact(revision);
                 return Reply::Compacted { oldest: self.oldest_revision() };
             }
-            LogCommand::Forget(below) => {
+            LogCommand::ForgetAnswers(below) => {
                 self.answers.forget(below);
-                return Reply::Forgotten;
+                return Reply::AnswersForgotten;
             }
             LogCommand::Checkpoint => return Reply::Checkpoint,
         };
@@ -272,8 +277,8 @@ impl Store {
     /// Reads one page of the keys, in order. The work is bounded by the size of the page, except
     /// for [`ListShape::Count`], which visits all matching keys and ignores `limit` and `after`.
     pub fn list(&self, query: &ListQuery) -> Listed {
-        let counts_all = query.shape == ListShape::Count && query.range == KeyRange::default();
-        if counts_all && !self.may_hide_keys() {
+        let counts_all_keys = query.shape == ListShape::Count && query.range == KeyRange::default();
+        if counts_all_keys && !self.may_have_hidden_keys() {
             let (shape, count, revision) = (query.shape, self.key_count(), self.revision);
             return Listed { shape, count, revision, ..Listed::default() };
         }
@@ -285,14 +290,14 @@ impl Store {
     pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<Listed, Compacted> {
         let old_records = self.old_records_at(&query.range, revision)?;
         let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
-        let is_on_page = |key: &Key| match after {
+        let is_after_cursor = |key: &Key| match after {
             Some(after) if query.reverse => key.as_bytes() < after,
             Some(after) => after < key.as_bytes(),
             None => true,
         };
         let unchanged = self.matching(query).filter(|(key, _)| !old_records.contains_key(key));
         let restored = old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
-        let restored = restored.filter(|(key, _)| is_on_page(key));
+        let restored = restored.filter(|(key, _)| is_after_cursor(key));
         Ok(match query.reverse {
             false => page(query, revision, merge(unchanged, restored, Key::lt)),
             true => page(query, revision, merge(unchanged, restored.rev(), Key::gt)),
@@ -315,9 +320,9 @@ impl Store {
 
     /// The same store without its history, and with all revisions raised by `by`, so that revisions
     /// that clients still remember match no condition or watch. Visits all keys. The store's own
-    /// revision is raised by `by + 1`. The history starts at that revision, and must contain every
-    /// change made at it. As the new history is empty, it has to be a revision at which no key
-    /// changed.
+    /// revision is raised by `by + 1`. The reason for the extra 1 is that a history must contain
+    /// every change made at its first revision. The new history is empty, so it must start at a
+    /// revision at which no key changed.
     #[must_use]
     pub fn with_revisions_raised(&self, by: u64) -> Store {
         let mut map = Builder::new();

@@ -37,10 +37,11 @@ pub struct SetMap {
 /// This cluster cannot serve a request now. Nothing was read or changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WrongCluster {
-    /// The request has to be routed again with the current ownership: its keys belong to one other
-    /// cluster, or it has a range that spans several clusters.
+    /// The request has to be routed again with the current ownership: all its keys belong to the
+    /// same other cluster, or it has a range that spans several clusters.
     Elsewhere,
-    /// The request would change a slot that is about to move. It can be tried again in a moment.
+    /// The request would change a slot that is about to move to another cluster. The request can be
+    /// tried again in a moment.
     Frozen,
     /// The keys belong to more than one cluster. Holds the keys, grouped by cluster.
     SeveralClusters(BTreeMap<MemberId, Vec<Bytes>>),
@@ -97,9 +98,9 @@ impl Store {
     /// keys. The error says why this cluster must not follow the map.
     pub fn check_map(&self, me: &MemberId, map: ShardMap) -> Result<Option<Ownership>, MapRefused> {
         let (slots, seed) = (map.slots(), map.seed());
-        let keys_in = |lost: &[bool]| {
+        let keys_in = |is_slot_lost: &[bool]| {
             let slot = |key: &Key| slots.slot_of(key.as_bytes(), seed);
-            self.map.keys().filter(|key| lost[usize::from(slot(key).0)]).count() as u64
+            self.map.keys().filter(|key| is_slot_lost[usize::from(slot(key).0)]).count() as u64
         };
         Ownership::install(self.ownership.as_deref(), me, map, keys_in)
     }
@@ -138,7 +139,9 @@ impl Store {
         }
         let access = if command.only_reads() { Access::Read } else { Access::Write };
         let keys = command.routing_keys();
-        // A range without a routing key may have keys in any slot.
+        // Without routing keys (keys that decide the slot), the transaction has at most a range
+        // that can have keys in any slot. So a write has to wait if any slot is frozen (closed to
+        // writes).
         if keys.is_empty() && access == Access::Write && 0 < ownership.count(SlotState::Frozen) {
             return Err(WrongCluster::Frozen);
         }
@@ -150,9 +153,10 @@ impl Store {
         self.ownership.as_ref().is_none_or(|ownership| ownership.serves(key))
     }
 
-    /// Whether the store may contain keys that this cluster does not serve, because they are moving.
-    pub(super) fn may_hide_keys(&self) -> bool {
-        self.ownership.as_ref().is_some_and(|ownership| ownership.may_hide_keys())
+    /// Whether the store might contain keys that this cluster does not serve, because they are
+    /// moving.
+    pub(super) fn may_have_hidden_keys(&self) -> bool {
+        self.ownership.as_ref().is_some_and(|ownership| ownership.may_have_hidden_keys())
     }
 
     /// Leaves out the records that this cluster does not serve.
@@ -160,7 +164,7 @@ impl Store {
         &'a self,
         records: impl Iterator<Item = (&'a Key, &'a Stored)>,
     ) -> impl Iterator<Item = (&'a Key, &'a Stored)> {
-        let serves_all = !self.may_hide_keys();
+        let serves_all = !self.may_have_hidden_keys();
         records.filter(move |(key, _)| serves_all || self.serves(key.as_bytes()))
     }
 }
@@ -173,7 +177,7 @@ pub(crate) fn check_ownership(
 ) -> Result<(), WrongCluster> {
     let mut is_frozen = false;
     let mut is_served = |key: &&[u8]| {
-        let state = ownership.state_of(key);
+        let state = ownership.state_of_key(key);
         is_frozen |= state == SlotState::Frozen;
         state.is_served()
     };

@@ -82,8 +82,9 @@ impl Query {
 }
 
 impl Store {
-    /// Executes a query. In the result, `count` is the number of all keys in the range, `revision`
-    /// is the store's current revision, and `next` is set if the limit has left out items.
+    /// Executes a query. In the result, `count` is the number of all keys in the range (before
+    /// filtering), `revision` is the store's current revision, and `next` is set if the limit has
+    /// left out items.
     ///
     /// # Errors
     /// The revision is compacted or in the future, or the result has more than one item and is

@@ -16,8 +16,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::request::{ListShape, Record};
 
-/// The largest revision, version or lease number that a snapshot or another cluster may supply, so
-/// that incrementing these counters never overflows. No real store gets this far.
+/// The largest revision, version or internal lease number that is accepted from a snapshot or
+/// another cluster, so that incrementing these counters never overflows. No real store gets this
+/// far.
 pub(crate) const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// The longest key that is stored inline. With its length and the tag of [`Repr`], it takes 24
@@ -37,7 +38,8 @@ enum Repr {
 /// The value and the revisions of a key in the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stored {
-    /// A slice of the log entry that wrote the value, or a separate buffer; see [`value_to_keep`].
+    /// A slice of the log entry that wrote the value, or a separate buffer; see
+    /// [`slice_or_copy_value`].
     pub value: Bytes,
     pub create_revision: u64,
     pub mod_revision: u64,
@@ -101,8 +103,9 @@ impl Stored {
 }
 
 /// Returns the value as the store keeps it: as a slice of its command, or as a copy. A slice keeps
-/// the whole command in memory, so the value is copied unless it is nearly the whole command.
-pub(crate) fn value_to_keep(value: Bytes, command_length: usize) -> Bytes {
+/// the whole command in memory, so the value is copied unless the rest of the command is small: at
+/// most 96 bytes plus 1/16 of the value's length.
+pub(crate) fn slice_or_copy_value(value: Bytes, command_length: usize) -> Bytes {
     let overhead = command_length - value.len();
     if value.is_empty() {
         Bytes::new()
@@ -164,7 +167,7 @@ mod tests {
 
     /// Guards the size of a map entry: every additional word costs 8 MB for a million keys.
     #[test]
-    fn a_record_is_eleven_words_in_the_map() {
+    fn a_map_entry_takes_88_bytes() {
         assert_eq!(size_of::<Key>(), 24);
         assert_eq!(size_of::<(Key, Stored)>(), 88);
     }
@@ -184,8 +187,8 @@ mod tests {
         let command = Bytes::from(vec![7; 10_000]);
         let shares = |value: &Bytes, kept: &Bytes| value.as_ptr() == kept.as_ptr();
         let most = command.slice(100..);
-        assert!(shares(&most, &value_to_keep(most.clone(), command.len())));
+        assert!(shares(&most, &slice_or_copy_value(most.clone(), command.len())));
         let little = command.slice(9_000..);
-        assert!(!shares(&little, &value_to_keep(little.clone(), command.len())));
+        assert!(!shares(&little, &slice_or_copy_value(little.clone(), command.len())));
     }
 }

@@ -16,7 +16,7 @@ use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder, partial_digest};
 use crate::store::{Compacted, LogCommand, Store};
-use crate::upkeep::LeaderMemory;
+use crate::upkeep::LeaderTimers;
 
 type Listener = Box<dyn Fn(Notice<'_>) + Send + Sync>;
 
@@ -40,7 +40,7 @@ pub struct SharedStore {
     /// index, for comparing replicas. Kept until `take_checkpoint` is called.
     checkpoint: Arc<Mutex<Option<(Index, Store)>>>,
     /// State that only the leader keeps, such as the expiry times of leases. Not replicated.
-    leader_memory: Arc<Mutex<LeaderMemory>>,
+    leader_timers: Arc<Mutex<LeaderTimers>>,
     /// The snapshot that is being restored through this handle. Readers see the old store until the
     /// restore is complete.
     restoring: Option<Box<SnapshotDecoder>>,
@@ -58,8 +58,8 @@ impl SharedStore {
         Ok((store.get(key)?, store.revision()))
     }
 
-    /// The slots that this cluster owns; `None` if there is no shard map, in which case the cluster
-    /// owns all keys.
+    /// The slots (groups of keys) that this cluster owns; `None` if there is no shard map, in which
+    /// case the cluster owns all keys.
     pub fn ownership(&self) -> Option<Arc<Ownership>> {
         self.read().ownership().cloned()
     }
@@ -82,16 +82,16 @@ impl SharedStore {
     }
 
     /// Returns a lease with its remaining time, after renewing it if `renew` is set. `None` if the
-    /// lease does not exist or is about to end. Only the leader of `term` may call this; see
-    /// [`crate::upkeep`].
+    /// lease does not exist or is about to end. This method must be called only on the leader of
+    /// `term`; see [`crate::upkeep`].
     pub(crate) fn lease(&self, id: u64, now: Time, term: Term, renew: bool) -> Option<LeaseInfo> {
-        let mut memory = self.leader_memory();
+        let mut memory = self.leader_timers();
         memory.begin_term(term);
         self.with(|store| memory.lease(store, id, now, renew))
     }
 
-    pub(crate) fn leader_memory(&self) -> MutexGuard<'_, LeaderMemory> {
-        self.leader_memory.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn leader_timers(&self) -> MutexGuard<'_, LeaderTimers> {
+        self.leader_timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the store under its lock. `read` must be fast.
@@ -119,7 +119,7 @@ impl SharedStore {
     /// The revision to compact the history to, if the history takes more than `bytes_max`.
     /// Compacting to that revision drops at most `count` changes, unless a single transaction has
     /// more. `None` if no compaction is due.
-    pub fn compaction_due(&self, bytes_max: u64, count: usize) -> Option<u64> {
+    pub fn due_compaction_revision(&self, bytes_max: u64, count: usize) -> Option<u64> {
         let store = self.read();
         let excess = store.history.bytes().saturating_sub(bytes_max);
         if excess == 0 {
@@ -147,8 +147,8 @@ impl SharedStore {
         checkpoint.take_if(|(at, _)| *at == index).map(|(_, store)| store)
     }
 
-    /// The log index of the checkpoint whose view has not been taken yet, if any. That view keeps
-    /// deleted values in memory.
+    /// The log index of the checkpoint whose view has not been taken yet, if any. As long as that
+    /// view exists, values that were deleted after the checkpoint stay in memory.
     pub fn checkpoint(&self) -> Option<Index> {
         let checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         checkpoint.as_ref().map(|(index, _)| *index)
@@ -159,9 +159,9 @@ impl SharedStore {
         self.read().moves.boundaries.last()
     }
 
-    /// A digest that is faster to compute than [`Store::digest`]: of the history and the saved
-    /// answers, it covers only the sizes. It holds the lock and copies all values, so it is only
-    /// for small stores, such as those of the simulator.
+    /// A digest that is faster to compute than [`Store::digest`]: it covers only the sizes of the
+    /// history and of the saved answers, not their contents. This method holds the lock and copies
+    /// all values, so use it only for small stores, such as those of the simulator.
     pub fn partial_digest(&self) -> u64 {
         partial_digest(&self.read())
     }
@@ -216,7 +216,7 @@ impl Clone for SharedStore {
             store: Arc::clone(&self.store),
             listener: Arc::clone(&self.listener),
             checkpoint: Arc::clone(&self.checkpoint),
-            leader_memory: Arc::clone(&self.leader_memory),
+            leader_timers: Arc::clone(&self.leader_timers),
             restoring: None,
         }
     }
@@ -251,7 +251,7 @@ impl StateMachine for SharedStore {
             return reply;
         }
         // Apply a slow command to a clone, while readers keep using the old store. No other handle
-        // changes the store, so replacing it afterwards loses nothing.
+        // changes the store, so replacing the store with the clone afterwards loses nothing.
         let mut next = self.view();
         if matches!(command, LogCommand::Compact(_)) {
             self.notify(Notice::Compacting(&next));
@@ -306,8 +306,8 @@ mod tests {
     #[should_panic(expected = "another version of this program wrote entry 7@2")]
     fn an_entry_of_an_earlier_version_with_a_retry_key_is_not_skipped() {
         let put = Bytes::from_static(b"\x01\0\x01\0\x01\x01\x01kv");
-        let once = encode_with_retry_key(&"x".into(), &put, KeepValues::No);
-        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &once);
+        let with_retry_key = encode_with_retry_key(&"x".into(), &put, KeepValues::No);
+        SharedStore::new().apply(LogPosition::new(Index(7), Term(2)), &with_retry_key);
     }
 
     /// A bug in `apply` must not make all later reads panic too.

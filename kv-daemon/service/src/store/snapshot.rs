@@ -39,8 +39,9 @@
 //! The record after a change is not written: it equals the "before" record of the key's next change
 //! or, if there is none, the key's current record. So no value is written twice, and after a
 //! restore the history again shares its values with the records. The exception is a key whose slot
-//! has moved since the change. For such a key, the "after" record is written just before the
-//! change, as a dummy change whose number is 2^32 - 1. The header does not count dummy changes.
+//! (group of keys) has moved between clusters since the change. For such a key, the "after" record
+//! is written just before the change, as a dummy change whose number is 2^32 - 1. The header does
+//! not count dummy changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -94,17 +95,17 @@ struct Extras {
     moves: Moves,
 }
 
-/// Encodes a view of a store, piece by piece.
+/// Encodes a view (copy-on-write clone) of a store, piece by piece.
 pub(crate) struct SnapshotEncoder {
     view: Store,
     /// Whether the header has been encoded.
     has_begun: bool,
     /// The key of the last record that has been encoded.
-    last: Option<Key>,
+    last_key: Option<Key>,
     /// The last change that has been encoded. Changes are encoded after all records.
     last_change: Option<EventId>,
     /// Whether the "after" record of the next change has already been encoded, as a dummy change.
-    has_record_after: bool,
+    has_written_dummy: bool,
     /// The bytes that did not fit into the last piece: the end of the ownership and extras, or the
     /// end of a value.
     rest: Bytes,
@@ -112,8 +113,15 @@ pub(crate) struct SnapshotEncoder {
 
 impl SnapshotEncoder {
     pub fn new(view: Store) -> SnapshotEncoder {
-        let (last, last_change, rest) = (None, None, Bytes::new());
-        SnapshotEncoder { view, has_begun: false, last, last_change, has_record_after: false, rest }
+        let (last_key, last_change, rest) = (None, None, Bytes::new());
+        SnapshotEncoder {
+            view,
+            has_begun: false,
+            last_key,
+            last_change,
+            has_written_dummy: false,
+            rest,
+        }
     }
 
     /// The capacity for a piece: about the size of the whole snapshot if that is less than a full
@@ -128,7 +136,7 @@ impl SnapshotEncoder {
     }
 
     /// Encodes the header, the ownership and the extras. They may take more than a piece.
-    fn beginning(&self) -> Vec<u8> {
+    fn encode_beginning(&self) -> Vec<u8> {
         let store = &self.view;
         // A typical answer is encoded in less than half of the memory that is counted for it.
         let estimate = 1024 + store.answers_size().1 / 2;
@@ -147,7 +155,7 @@ impl SnapshotEncoder {
 impl SnapshotSource for SnapshotEncoder {
     fn next_piece(&mut self) -> Option<Bytes> {
         let mut piece = match mem::replace(&mut self.has_begun, true) {
-            false => self.beginning(),
+            false => self.encode_beginning(),
             true => Vec::new(),
         };
         if PIECE_BYTES < piece.len() {
@@ -157,7 +165,7 @@ impl SnapshotSource for SnapshotEncoder {
         if piece.is_empty() {
             piece.reserve_exact(self.piece_capacity(self.rest.len() as u64));
         }
-        self.rest.advance(put_prefix(&mut piece, &self.rest));
+        self.rest.advance(append_what_fits(&mut piece, &self.rest));
         if !self.rest.is_empty() {
             return Some(Bytes::from(piece));
         }
@@ -174,7 +182,7 @@ impl SnapshotSource for SnapshotEncoder {
 impl SnapshotEncoder {
     /// Adds as many records as fit.
     fn put_records(&mut self, piece: &mut Vec<u8>) {
-        let from = match &self.last {
+        let from = match &self.last_key {
             Some(key) => Bound::Excluded(key.as_bytes()),
             None => Bound::Unbounded,
         };
@@ -188,21 +196,21 @@ impl SnapshotEncoder {
             last = Some(key);
             // Clone the value only if it does not fit: a clone writes to a reference count that is
             // probably not in the CPU cache.
-            let fits = put_prefix(piece, &stored.value);
-            if fits < stored.value.len() {
-                self.rest = stored.value.slice(fits..);
+            let copied = append_what_fits(piece, &stored.value);
+            if copied < stored.value.len() {
+                self.rest = stored.value.slice(copied..);
                 break;
             }
         }
         if let Some(last) = last {
-            self.last = Some(last.clone());
+            self.last_key = Some(last.clone());
         }
     }
 
     /// Adds as many changes as fit, if all records have been encoded.
     fn put_changes(&mut self, piece: &mut Vec<u8>) {
         let last_key = self.view.map.range_down(Bound::Unbounded::<&[u8]>).next();
-        if last_key.map(|(key, _)| key) != self.last.as_ref() {
+        if last_key.map(|(key, _)| key) != self.last_key.as_ref() {
             return;
         }
         let mut changes = self.view.history.before(self.last_change).peekable();
@@ -210,9 +218,9 @@ impl SnapshotEncoder {
             && self.rest.is_empty()
             && piece.len() + CHANGE_HEAD_BYTES + change.key.as_bytes().len() <= PIECE_BYTES
         {
-            self.has_record_after = !self.has_record_after
+            self.has_written_dummy = !self.has_written_dummy
                 && self.view.has_moved_since(change.key.as_bytes(), id.revision);
-            let (number, record) = if self.has_record_after {
+            let (number, record) = if self.has_written_dummy {
                 (DUMMY_CHANGE, change.after.as_ref())
             } else {
                 self.last_change = changes.next().map(|(id, _)| *id);
@@ -227,9 +235,9 @@ impl SnapshotEncoder {
             piece.extend_from_slice(&head);
             piece.extend_from_slice(change.key.as_bytes());
             let Some(Stored { value, .. }) = record else { continue };
-            let fits = put_prefix(piece, value);
-            if fits < value.len() {
-                self.rest = value.slice(fits..);
+            let copied = append_what_fits(piece, value);
+            if copied < value.len() {
+                self.rest = value.slice(copied..);
             }
         }
     }
@@ -249,7 +257,7 @@ fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, ext
 
 /// Appends the leases, answers and moves; nothing if there are none.
 fn put_extras(out: &mut Vec<u8>, Store { leases, answers, moves, .. }: &Store) {
-    if answers.oldest().is_some() || leases.were_used() || *moves != Moves::default() {
+    if answers.oldest().is_some() || leases.were_ever_granted() || *moves != Moves::default() {
         // bincode encodes the fields of `Extras` one after the other.
         codec::encode(&leases.to_stored(), out);
         answers.encode(out);
@@ -277,10 +285,10 @@ fn record_head(key: &Key, stored: Option<&Stored>) -> [u8; RECORD_HEAD_BYTES] {
 }
 
 /// Copies as much of `value` into the piece as fits. Returns the number of bytes copied.
-fn put_prefix(piece: &mut Vec<u8>, value: &[u8]) -> usize {
-    let fits = value.len().min(PIECE_BYTES - piece.len());
-    piece.extend_from_slice(&value[..fits]);
-    fits
+fn append_what_fits(piece: &mut Vec<u8>, value: &[u8]) -> usize {
+    let copied = value.len().min(PIECE_BYTES - piece.len());
+    piece.extend_from_slice(&value[..copied]);
+    copied
 }
 
 /// The XXH64 of the snapshot of a store.
@@ -324,7 +332,7 @@ pub(crate) struct SnapshotDecoder {
     /// The number of changes that the header announced.
     change_count: u64,
     /// For each key in `changes`: its record before the oldest change read so far.
-    before_changes: BTreeMap<Key, Option<Stored>>,
+    oldest_records: BTreeMap<Key, Option<Stored>>,
     /// The field that is expected next.
     next: Field,
     /// The bytes of the `next` field that arrived in earlier pieces.
@@ -366,7 +374,7 @@ impl SnapshotDecoder {
             extras_length: 0,
             changes: Vec::new(),
             change_count: 0,
-            before_changes: BTreeMap::new(),
+            oldest_records: BTreeMap::new(),
             next: Field::Header,
             field: Vec::new(),
             field_length: HEADER_BYTES,
@@ -382,25 +390,25 @@ impl SnapshotDecoder {
         if matches!(self.next, Field::Refused) {
             return Err(malformed(format_args!("an earlier piece was refused")));
         }
-        let (mut left, mut left_at_yield) = (piece, piece.len());
+        let (mut unread, mut unread_at_last_yield) = (piece, piece.len());
         loop {
-            if BYTES_PER_YIELD <= left_at_yield - left.len() {
-                left_at_yield = left.len();
+            if BYTES_PER_YIELD <= unread_at_last_yield - unread.len() {
+                unread_at_last_yield = unread.len();
                 yield_if_due();
             }
             if matches!(self.next, Field::End) {
-                if left.is_empty() {
+                if unread.is_empty() {
                     return Ok(());
                 }
                 self.next = Field::Refused;
-                return Err(malformed(format_args!("{} bytes after the end", left.len())));
+                return Err(malformed(format_args!("{} bytes after the end", unread.len())));
             }
-            let Some((bytes, rest)) = left.split_at_checked(self.field_length - self.field.len())
+            let Some((bytes, rest)) = unread.split_at_checked(self.field_length - self.field.len())
             else {
-                self.field.extend_from_slice(left);
+                self.field.extend_from_slice(unread);
                 return Ok(());
             };
-            left = rest;
+            unread = rest;
             if self.field.is_empty() {
                 self.read_field(Cow::Borrowed(bytes))?;
             } else {
@@ -577,11 +585,11 @@ impl SnapshotDecoder {
         key: Key,
         before: Option<Stored>,
     ) -> Result<(), Malformed> {
-        let newer = self.before_changes.insert(key.clone(), before.clone());
+        let before_newer_change = self.oldest_records.insert(key.clone(), before.clone());
         if id.number == DUMMY_CHANGE {
             return Ok(());
         }
-        let after = newer.unwrap_or_else(|| self.store.map.get(&key).cloned());
+        let after = before_newer_change.unwrap_or_else(|| self.store.map.get(&key).cloned());
         let after = after.map(|after| Stored { lease, ..after });
         // A deleted key has no lease.
         if after.as_ref().map_or(lease != 0, |after| after.mod_revision != id.revision) {

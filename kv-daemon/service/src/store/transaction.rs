@@ -7,18 +7,18 @@ use bytes::Bytes;
 use super::history::Change;
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
-use super::record::{Key, Stored, value_to_keep};
+use super::record::{Key, Stored, slice_or_copy_value};
 use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
 use crate::request::{EventId, ListShape, Listed, OperationResult, Record, TransactionResult};
 use crate::store::command::{Command, Compare, Field, Keys, Operation, Refusal, Reply, Test};
 
-/// How many keys the ranges of one transaction may cover in total. Deleting that many takes about a
-/// tenth of a second, during which the node sends no heartbeats.
+/// The maximum number of keys that the ranges of one transaction cover in total. Deleting that many
+/// takes about a tenth of a second, during which the node sends no heartbeats.
 pub const RANGE_KEYS_MAX: usize = 100_000;
 
-/// A transaction with more operations is executed on a clone of the store, so that readers do not
-/// wait for it.
+/// A transaction with more operations than this is executed on a clone of the store, so that
+/// readers do not wait for it.
 const SHORT_OPERATIONS_MAX: usize = 1000;
 
 impl Command {
@@ -26,7 +26,7 @@ impl Command {
     /// it needs no clone of the store.
     pub(super) fn is_short(&self) -> bool {
         let are_short = |operations: &[Operation]| {
-            let mut reads = 0;
+            let mut read_count = 0;
             operations.len() <= SHORT_OPERATIONS_MAX
                 && operations.iter().all(|operation| match operation {
                     Operation::Put { .. }
@@ -34,8 +34,8 @@ impl Command {
                     | Operation::Delete(Keys::One(_)) => true,
                     // A second read could make the results too large, and so cause a refusal.
                     Operation::Get(_) => {
-                        reads += 1;
-                        reads == 1
+                        read_count += 1;
+                        read_count == 1
                     }
                     Operation::Delete(Keys::Range(_))
                     | Operation::List(_)
@@ -58,8 +58,8 @@ impl Store {
         if let Err(refusal) = self.leases.check(&leases) {
             return Reply::Refused(refusal);
         }
-        let mut numbers = leases.iter().filter_map(|id| self.leases.number_of(*id));
-        if numbers.any(|number| self.is_lease_moving(number)) {
+        let mut lease_numbers = leases.iter().filter_map(|id| self.leases.number_of(*id));
+        if lease_numbers.any(|number| self.is_lease_moving(number)) {
             return Reply::WrongCluster(WrongCluster::Frozen);
         }
         if self.leases.are_full() && command.has_expiries() {
@@ -117,8 +117,8 @@ impl Store {
     /// Returns the number of deleted keys: 0 or 1.
     pub(super) fn delete(&mut self, key: &[u8], revision: u64) -> u64 {
         self.change_key(key, |store| {
-            // Detach before the early return: a damaged snapshot may attach a lease to a missing
-            // key.
+            // Detach before the early return: after a restore from a damaged snapshot, a key that
+            // does not exist might still have a lease.
             store.leases.detach(key);
             let Some(before) = store.map.remove(key) else { return 0 };
             store.revision = revision;
@@ -200,7 +200,7 @@ impl Execution<'_> {
     fn operation(&mut self, operation: Operation) -> Result<(), Refusal> {
         let result = match operation {
             Operation::Put { key, value } => {
-                let value = value_to_keep(value, self.length);
+                let value = slice_or_copy_value(value, self.length);
                 self.store.change_key(&key, |store| {
                     store.leases.detach(&key);
                     store.put(&key, value, 0, self.revision)
@@ -208,8 +208,8 @@ impl Execution<'_> {
             }
             Operation::Rewrite { key, value } => {
                 let old = self.store.map.get(key.as_ref()).ok_or(Refusal::NoKey)?;
-                let value =
-                    value.map_or_else(|| old.value.clone(), |it| value_to_keep(it, self.length));
+                let value = value
+                    .map_or_else(|| old.value.clone(), |it| slice_or_copy_value(it, self.length));
                 let lease = old.lease;
                 self.store.change_key(&key, |store| store.put(&key, value, lease, self.revision))
             }
@@ -237,17 +237,18 @@ impl Execution<'_> {
                 }
                 self.list_result(self.store.list(&query))?
             }
-            Operation::Expire { key, expiry } => OperationResult::Expires {
+            Operation::Expire { key, expiry } => OperationResult::ExpirySet {
                 found: self
                     .store
                     .change_key(&key, |store| store.set_expiry(&key, expiry, self.revision)),
             },
             Operation::Transaction(inner) => {
                 let at = self.results.len();
-                self.results.push(OperationResult::Transaction { succeeded: false, results: 0 });
+                self.results
+                    .push(OperationResult::Transaction { succeeded: false, result_count: 0 });
                 let succeeded = self.transaction(*inner)?;
-                let results = (self.results.len() - at - 1) as u32;
-                self.results[at] = OperationResult::Transaction { succeeded, results };
+                let result_count = (self.results.len() - at - 1) as u32;
+                self.results[at] = OperationResult::Transaction { succeeded, result_count };
                 return Ok(());
             }
         };
@@ -280,7 +281,7 @@ impl Execution<'_> {
     fn count_query(&mut self, query: &Query) -> Result<(), Refusal> {
         let current = self.revision - 1;
         if let Some(revision) = query.revision {
-            // The revision of this transaction is not complete yet.
+            // A query cannot ask for this transaction's own revision, which is not complete yet.
             if current < revision {
                 return Err(Refusal::FutureRevision { current });
             }
@@ -299,7 +300,7 @@ impl Execution<'_> {
     }
 
     /// Adds `length` to the size of the results, and fails if the total is too large. The first
-    /// result may have any size, like the answer to a plain read.
+    /// result is allowed to have any size, like the answer to a plain read.
     fn count_bytes(&mut self, length: usize) -> Result<(), Refusal> {
         if self.result_bytes != 0 && LIST_BYTES_MAX < self.result_bytes + length {
             return Err(Refusal::ResultsTooLarge);
@@ -312,7 +313,7 @@ impl Execution<'_> {
 impl Test {
     /// Whether the test holds for this record. `stored` is `None` if the key does not exist.
     fn holds(&self, stored: Option<&Stored>) -> bool {
-        let modified = stored.map(|stored| stored.mod_revision);
+        let mod_revision = stored.map(|stored| stored.mod_revision);
         match self {
             Test::Number(field, relation, wanted) => {
                 let number = stored.map_or(0, |stored| match field {
@@ -326,8 +327,12 @@ impl Test {
             Test::Value(relation, wanted) => {
                 stored.is_some_and(|stored| relation.holds(stored.value.cmp(wanted)))
             }
-            Test::RevisionAmong(these) => modified.is_some_and(|it| these.contains(&it)),
-            Test::RevisionNotAmong(these) => !modified.is_some_and(|it| these.contains(&it)),
+            Test::RevisionAmong(revisions) => {
+                mod_revision.is_some_and(|it| revisions.contains(&it))
+            }
+            Test::RevisionNotAmong(revisions) => {
+                !mod_revision.is_some_and(|it| revisions.contains(&it))
+            }
         }
     }
 }

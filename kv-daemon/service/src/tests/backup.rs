@@ -28,7 +28,7 @@ fn a_backup_has_the_whole_store() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_missing_end_is_noticed() {
+fn every_flipped_bit_and_every_truncation_is_detected() {
     let mut store = Store::default();
     store.apply(&encoded(&put("a", "1")));
     let file = backup_of(&store);

@@ -25,7 +25,7 @@ pub(super) fn ms(millis: u64) -> Time {
     Time::default() + Duration::from_millis(millis)
 }
 
-fn led_by(leader: Option<NodeId>) -> View<'static> {
+fn view_with_leader(leader: Option<NodeId>) -> View<'static> {
     View {
         me: ME,
         leader,
@@ -37,14 +37,14 @@ fn led_by(leader: Option<NodeId>) -> View<'static> {
 }
 
 fn view_in(phase: Phase) -> View<'static> {
-    View { phase, ..led_by(Some(ME)) }
+    View { phase, ..view_with_leader(Some(ME)) }
 }
 
 fn get(level: ReadLevel) -> Request {
     Request::Get { key: bytes("k"), revision: None, level }
 }
 
-fn stale(max_stale: Option<u64>) -> Request {
+fn stale_get(max_stale: Option<u64>) -> Request {
     get(ReadLevel::Stale { max_stale: max_stale.map(Duration::from_millis) })
 }
 
@@ -61,7 +61,7 @@ fn forward(to: NodeId) -> Step {
 }
 
 fn wait_until(millis: u64) -> Step {
-    Step::WaitForLeader { until: ms(millis) }
+    Step::WaitToRetry { until: ms(millis) }
 }
 
 fn failed(reason: Reason, outcome: Outcome) -> Step {
@@ -91,15 +91,15 @@ fn unknown(cause: UnknownCause) -> Input {
 
 const NOT_APPLIED: Input = Input::Proposed(proposals::Outcome::NotApplied);
 
-fn answered(reason: Reason, outcome: Option<Outcome>) -> Input {
+fn forwarded_failure(reason: Reason, outcome: Option<Outcome>) -> Input {
     Input::Forwarded(Forwarded::Answered(Err(Failure { reason, outcome })))
 }
 
-fn put_reply() -> Reply {
+fn reply_to_put() -> Reply {
     succeeded(4, vec![OperationResult::Put { created: true, version: 1 }])
 }
 
-fn put_answer() -> Answer {
+fn answer_to_put() -> Answer {
     Answer::Put { revision: 4, created: true, version: 1 }
 }
 
@@ -111,7 +111,7 @@ impl Run {
     /// step that the call returns.
     #[track_caller]
     fn step(&mut self, now: u64, leader: Option<NodeId>, input: Input, expected: Step) {
-        let step = self.0.step(ms(now), &led_by(leader), input.clone());
+        let step = self.0.step(ms(now), &view_with_leader(leader), input.clone());
         assert_eq!(step, expected, "at {now} ms after {input:?}");
     }
 }
@@ -124,7 +124,7 @@ fn a_leader_proposes_and_answers_with_what_was_applied() {
         run.step(0, Some(ME), Input::Begin, propose(request));
         run.step(5, Some(ME), applied(reply), Step::Answer(answer));
     };
-    check(&request, put_reply(), Ok(put_answer()));
+    check(&request, reply_to_put(), Ok(answer_to_put()));
 
     let record =
         Record { value: bytes("v"), create_revision: 1, mod_revision: 3, version: 2, lease: 0 };
@@ -178,27 +178,27 @@ fn each_result_of_a_forwarded_write_has_its_true_outcome() {
     use Outcome::{NotApplied, Unknown};
     let mismatch =
         Reason::Invalid { why: "the answer of the other node does not match the request".into() };
-    let wrong = Answer::Deleted { deleted: 1, revision: 4 };
+    let wrong_answer = Answer::Deleted { deleted: 1, revision: 4 };
     let table = [
         (Input::Forwarded(Forwarded::Broken), Reason::LeaderLost, Unknown),
         (Input::DeadlinePassed, Reason::Deadline, Unknown),
-        (answered(Reason::Busy, Some(NotApplied)), Reason::Busy, NotApplied),
-        (answered(Reason::NoLeader, Some(NotApplied)), Reason::NoLeader, NotApplied),
-        (answered(Reason::LeaderLost, Some(Unknown)), Reason::LeaderLost, Unknown),
-        (answered(Reason::ShuttingDown, Some(Unknown)), Reason::ShuttingDown, Unknown),
-        (answered(Reason::Busy, None), Reason::Busy, Unknown),
-        (answered(Reason::ShuttingDown, None), Reason::ShuttingDown, Unknown),
-        (Input::Forwarded(Forwarded::Answered(Ok(wrong))), mismatch, Unknown),
+        (forwarded_failure(Reason::Busy, Some(NotApplied)), Reason::Busy, NotApplied),
+        (forwarded_failure(Reason::NoLeader, Some(NotApplied)), Reason::NoLeader, NotApplied),
+        (forwarded_failure(Reason::LeaderLost, Some(Unknown)), Reason::LeaderLost, Unknown),
+        (forwarded_failure(Reason::ShuttingDown, Some(Unknown)), Reason::ShuttingDown, Unknown),
+        (forwarded_failure(Reason::Busy, None), Reason::Busy, Unknown),
+        (forwarded_failure(Reason::ShuttingDown, None), Reason::ShuttingDown, Unknown),
+        (Input::Forwarded(Forwarded::Answered(Ok(wrong_answer))), mismatch, Unknown),
     ];
     for (input, reason, outcome) in table {
         let mut run = Run(call(put("k", "v")));
         run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
         run.step(9, Some(OTHER), input, failed(reason, outcome));
     }
-    let done = Input::Forwarded(Forwarded::Answered(Ok(put_answer())));
+    let done = Input::Forwarded(Forwarded::Answered(Ok(answer_to_put())));
     let mut run = Run(call(put("k", "v")));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-    run.step(9, Some(OTHER), done, Step::Answer(Ok(put_answer())));
+    run.step(9, Some(OTHER), done, Step::Answer(Ok(answer_to_put())));
     // The leader did not answer before the deadline, so the reason is `Deadline`, not `LeaderLost`.
     let mut run = Run(call(put("k", "v")));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
@@ -217,13 +217,13 @@ fn a_write_with_unknown_outcome_is_never_sent_again() {
         (ME, Input::DeadlinePassed),
         (OTHER, Input::Forwarded(Forwarded::Broken)),
         (OTHER, Input::DeadlinePassed),
-        (OTHER, answered(Reason::ShuttingDown, Some(Outcome::Unknown))),
-        (OTHER, answered(Reason::TooManyHops, None)),
+        (OTHER, forwarded_failure(Reason::ShuttingDown, Some(Outcome::Unknown))),
+        (OTHER, forwarded_failure(Reason::TooManyHops, None)),
     ];
     for (leader, input) in unknown_results {
         let mut call = call(put("k", "v"));
-        call.step(ms(0), &led_by(Some(leader)), Input::Begin);
-        let step = call.step(ms(1), &led_by(Some(leader)), input.clone());
+        call.step(ms(0), &view_with_leader(Some(leader)), Input::Begin);
+        let step = call.step(ms(1), &view_with_leader(Some(leader)), input.clone());
         let Step::Answer(Err(failure)) = step else {
             panic!("after {input:?} the call continued with {step:?}")
         };
@@ -268,7 +268,7 @@ fn a_new_leader_ends_the_wait() {
     // the call checks again soon.
     run.step(60, Some(OTHER), Input::Forwarded(Forwarded::NothingSent), wait_until(80));
     run.step(80, Some(ME), Input::Waited, propose(&request));
-    run.step(85, Some(ME), applied(put_reply()), Step::Answer(Ok(put_answer())));
+    run.step(85, Some(ME), applied(reply_to_put()), Step::Answer(Ok(answer_to_put())));
 }
 
 /// The call stops retrying if the known leader stays unreachable or keeps refusing.
@@ -291,21 +291,21 @@ fn retries_end_after_two_seconds() {
     }
     let mut read = call(get(ReadLevel::Linearizable));
     let mut now = 0;
-    let mut step = read.step(ms(0), &led_by(Some(OTHER)), Input::Begin);
-    while step == Step::Barrier {
+    let mut step = read.step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
+    while step == Step::ReadBarrier {
         let refusal = Err(ReadRefusal::NotLeader { leader: Some(OTHER) });
-        step = read.step(ms(now), &led_by(Some(OTHER)), Input::Barrier(refusal));
-        if let Step::WaitForLeader { until } = step {
+        step = read.step(ms(now), &view_with_leader(Some(OTHER)), Input::ReadBarrier(refusal));
+        if let Step::WaitToRetry { until } = step {
             assert!(ms(now) < until, "the wait must end in the future");
             now = until.0 / 1_000_000;
-            step = read.step(until, &led_by(Some(OTHER)), Input::Waited);
+            step = read.step(until, &view_with_leader(Some(OTHER)), Input::Waited);
         }
     }
     assert_eq!((now, step), (2000, read_failed(Reason::NoLeader)));
 }
 
-/// Another entry was committed at the index of the write. So the write was certainly not applied
-/// and may be proposed again.
+/// Another entry was committed at the index of the write. So the write was certainly not applied,
+/// and it is safe to propose it again.
 #[test]
 fn a_write_that_was_not_committed_is_proposed_again_before_its_deadline() {
     let request = put("k", "v");
@@ -350,7 +350,7 @@ fn a_request_is_forwarded_three_times_at_most() {
 fn only_the_first_node_retries_after_another_node_refused() {
     let reasons = [Reason::TooManyHops, Reason::ShuttingDown, Reason::Forming, Reason::Restoring];
     for reason in reasons {
-        let input = answered(reason.clone(), Some(Outcome::NotApplied));
+        let input = forwarded_failure(reason.clone(), Some(Outcome::NotApplied));
         let mut run = Run(call(put("k", "v")));
         run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
         run.step(5, Some(OTHER), input.clone(), wait_until(25));
@@ -364,48 +364,50 @@ fn only_the_first_node_retries_after_another_node_refused() {
 
 #[test]
 fn a_linearizable_read_waits_for_a_barrier_on_any_node_and_may_be_retried() {
-    let new_leader = || Input::Barrier(Err(ReadRefusal::NotLeader { leader: Some(THIRD) }));
-    let no_leader = || Input::Barrier(Err(ReadRefusal::NotLeader { leader: None }));
+    let new_leader = || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: Some(THIRD) }));
+    let no_leader = || Input::ReadBarrier(Err(ReadRefusal::NotLeader { leader: None }));
     for leader in [ME, OTHER] {
         let mut run = Run(call(get(ReadLevel::Linearizable)));
-        run.step(0, Some(leader), Input::Begin, Step::Barrier);
+        run.step(0, Some(leader), Input::Begin, Step::ReadBarrier);
         run.step(5, None, new_leader(), wait_until(2005));
-        run.step(50, Some(THIRD), Input::Waited, Step::Barrier);
+        run.step(50, Some(THIRD), Input::Waited, Step::ReadBarrier);
         run.step(60, Some(THIRD), no_leader(), wait_until(80));
-        run.step(80, Some(THIRD), Input::Waited, Step::Barrier);
-        run.step(90, Some(THIRD), Input::Barrier(Ok(Index(3))), Step::Read);
+        run.step(80, Some(THIRD), Input::Waited, Step::ReadBarrier);
+        run.step(90, Some(THIRD), Input::ReadBarrier(Ok(Index(3))), Step::Read);
     }
 }
 
 #[test]
 fn a_read_never_carries_an_outcome() {
     let ends = [
-        (Input::Barrier(Err(ReadRefusal::Busy)), Reason::Busy),
-        (Input::Barrier(Err(ReadRefusal::Deadline)), Reason::Deadline),
-        (Input::Barrier(Err(ReadRefusal::Stopped)), Reason::ShuttingDown),
+        (Input::ReadBarrier(Err(ReadRefusal::Busy)), Reason::Busy),
+        (Input::ReadBarrier(Err(ReadRefusal::Deadline)), Reason::Deadline),
+        (Input::ReadBarrier(Err(ReadRefusal::Stopped)), Reason::ShuttingDown),
         (Input::DeadlinePassed, Reason::Deadline),
     ];
     for (input, reason) in ends {
         let mut run = Run(call(get(ReadLevel::Linearizable)));
-        run.step(0, Some(ME), Input::Begin, Step::Barrier);
+        run.step(0, Some(ME), Input::Begin, Step::ReadBarrier);
         run.step(9, Some(ME), input, read_failed(reason));
     }
 }
 
 #[test]
 fn a_stale_read_needs_no_other_node_but_respects_its_bound() {
-    let contact =
-        |millis: Option<u64>| View { last_leader_contact: millis.map(ms), ..led_by(None) };
+    let contact = |millis: Option<u64>| View {
+        last_leader_contact: millis.map(ms),
+        ..view_with_leader(None)
+    };
     let too_stale = |millis: Option<u64>| {
         read_failed(Reason::TooStale { last_contact: millis.map(Duration::from_millis) })
     };
     let table = [
-        (stale(None), contact(None), Step::Read),
-        (stale(None), contact(Some(10)), Step::Read),
-        (stale(Some(100)), contact(Some(900)), Step::Read),
-        (stale(Some(100)), contact(Some(899)), too_stale(Some(101))),
-        (stale(Some(100)), contact(None), too_stale(None)),
-        (stale(Some(0)), contact(Some(1000)), Step::Read),
+        (stale_get(None), contact(None), Step::Read),
+        (stale_get(None), contact(Some(10)), Step::Read),
+        (stale_get(Some(100)), contact(Some(900)), Step::Read),
+        (stale_get(Some(100)), contact(Some(899)), too_stale(Some(101))),
+        (stale_get(Some(100)), contact(None), too_stale(None)),
+        (stale_get(Some(0)), contact(Some(1000)), Step::Read),
     ];
     for (request, view, expected) in table {
         assert_eq!(
@@ -424,9 +426,9 @@ fn a_node_refuses_what_its_phase_does_not_allow() {
         (put("k", "v"), Phase::Restoring, propose(&put("k", "v"))),
         (get(ReadLevel::Linearizable), Phase::Stopping, read_failed(Reason::ShuttingDown)),
         // The read barrier (the wait for the read index) ends only after the state is restored.
-        (get(ReadLevel::Linearizable), Phase::Restoring, Step::Barrier),
-        (stale(None), Phase::Restoring, read_failed(Reason::Restoring)),
-        (stale(None), Phase::Serving, Step::Read),
+        (get(ReadLevel::Linearizable), Phase::Restoring, Step::ReadBarrier),
+        (stale_get(None), Phase::Restoring, read_failed(Reason::Restoring)),
+        (stale_get(None), Phase::Serving, Step::Read),
     ];
     for (request, phase, expected) in table {
         let step = call(request.clone()).step(ms(0), &view_in(phase), Input::Begin);
@@ -460,7 +462,11 @@ fn an_invalid_or_too_large_request_is_not_forwarded() {
     ];
     for (request, expected) in table {
         let mut call = Call::new(request.clone(), ms(5000), 0, limits);
-        assert_eq!(call.step(ms(0), &led_by(Some(OTHER)), Input::Begin), expected, "{request:?}");
+        assert_eq!(
+            call.step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin),
+            expected,
+            "{request:?}"
+        );
     }
 }
 
@@ -468,7 +474,7 @@ fn an_invalid_or_too_large_request_is_not_forwarded() {
 fn a_read_is_answered_from_the_store_of_this_node() {
     let mut store = SharedStore::new();
     store.apply(LogPosition::new(Index(1), Term(1)), &encoded(&put("k", "v")));
-    let record = match call(stale(None)).read(ms(0), &store) {
+    let record = match call(stale_get(None)).read(ms(0), &store) {
         Some(Ok(Answer::Got { record: Some(record), revision: 2 })) => record,
         other => panic!("{other:?}"),
     };
@@ -479,9 +485,10 @@ fn a_read_is_answered_from_the_store_of_this_node() {
     assert_eq!(call(list).read(ms(0), &store), Some(Ok(Answer::Listed(store.list(&query)))));
 }
 
-/// The possible results of a step, each with a flag: may the write have been applied?
+/// The possible results of a step, each with a flag that says whether the write might have been
+/// applied.
 fn results_of(step: &Step) -> Vec<(Input, bool)> {
-    let shutting_down = |outcome| answered(Reason::ShuttingDown, outcome);
+    let shutting_down = |outcome| forwarded_failure(Reason::ShuttingDown, outcome);
     match step {
         Step::Propose(_) => vec![
             (not_leader(None), false),
@@ -498,15 +505,15 @@ fn results_of(step: &Step) -> Vec<(Input, bool)> {
         Step::Forward { .. } | Step::ForwardToCluster { .. } => vec![
             (Input::Forwarded(Forwarded::NothingSent), false),
             (shutting_down(Some(Outcome::NotApplied)), false),
-            (answered(Reason::TooManyHops, Some(Outcome::NotApplied)), false),
-            (answered(Reason::NoLeader, Some(Outcome::NotApplied)), false),
+            (forwarded_failure(Reason::TooManyHops, Some(Outcome::NotApplied)), false),
+            (forwarded_failure(Reason::NoLeader, Some(Outcome::NotApplied)), false),
             (shutting_down(Some(Outcome::Unknown)), true),
             (shutting_down(None), true),
             (Input::Forwarded(Forwarded::Broken), true),
             (Input::DeadlinePassed, true),
         ],
-        Step::WaitForLeader { .. } => vec![(Input::Waited, false), (Input::DeadlinePassed, false)],
-        Step::Barrier | Step::Read | Step::Answer(_) => {
+        Step::WaitToRetry { .. } => vec![(Input::Waited, false), (Input::DeadlinePassed, false)],
+        Step::ReadBarrier | Step::Read | Step::Answer(_) => {
             unreachable!("a write never takes this step")
         }
     }
@@ -527,8 +534,8 @@ proptest! {
         let (mut now, mut may_be_applied) = (0, false);
         let mut input = Input::Begin;
         let mut has_ended = false;
-        for (which, leader, later) in results {
-            let view = led_by((leader != 0).then_some(NodeId(leader)));
+        for (choice, leader, elapsed_ms) in results {
+            let view = view_with_leader((leader != 0).then_some(NodeId(leader)));
             let step = call.step(ms(now), &view, input.clone());
             if let Step::Answer(answer) = step {
                 let outcome = answer.expect_err("nothing was applied").outcome;
@@ -541,15 +548,15 @@ proptest! {
             if let Step::Forward { hops: sent_hops, .. } = step {
                 prop_assert!(sent_hops == hops + 1 && sent_hops <= 3);
             }
-            if let Step::WaitForLeader { until } = step {
+            if let Step::WaitToRetry { until } = step {
                 prop_assert!(ms(now) < until && until <= ms(5000));
             }
             let ends = results_of(&step);
-            (input, may_be_applied) = ends[which.index(ends.len())].clone();
+            (input, may_be_applied) = ends[choice.index(ends.len())].clone();
             // Once the deadline has passed, a call gets `DeadlinePassed` instead of any result.
-            now += later;
+            now += elapsed_ms;
             if 5000 <= now {
-                (input, may_be_applied) = (Input::DeadlinePassed, !matches!(step, Step::WaitForLeader { .. }));
+                (input, may_be_applied) = (Input::DeadlinePassed, !matches!(step, Step::WaitToRetry { .. }));
             }
         }
         prop_assert!(has_ended || now < 5000, "the call continues after its deadline");
@@ -562,8 +569,8 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
     let get = |key| Operation::Get(bytes(key));
     let request = |then| Command { then, ..Command::default() }.into_request();
     let mut run = Run(call(request(vec![get("a"), get("k")])));
-    run.step(0, Some(OTHER), Input::Begin, Step::Barrier);
-    run.step(5, Some(OTHER), Input::Barrier(Ok(Index(7))), Step::Read);
+    run.step(0, Some(OTHER), Input::Begin, Step::ReadBarrier);
+    run.step(5, Some(OTHER), Input::ReadBarrier(Ok(Index(7))), Step::Read);
     let mut store = SharedStore::new();
     store.apply(LogPosition::new(Index(1), Term(1)), &encoded(&put("k", "v")));
     let Some(Ok(Answer::Transaction(result))) = run.0.read(ms(0), &store) else {
@@ -579,7 +586,7 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
     let Request::Transaction { command, .. } = &writes else { unreachable!("a transaction") };
     run.step(0, Some(ME), Input::Begin, Step::Propose(command.clone()));
     let refused = applied(Reply::Refused(Refusal::TooManyKeys));
-    let Step::Answer(Err(failure)) = run.0.step(ms(5), &led_by(Some(ME)), refused) else {
+    let Step::Answer(Err(failure)) = run.0.step(ms(5), &view_with_leader(Some(ME)), refused) else {
         panic!("expected a failure, because the store refused the transaction")
     };
     assert_eq!(failure.outcome, Some(Outcome::NotApplied));
@@ -595,39 +602,41 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let mislabeled =
         Request::Transaction { command: valid.encode(), only_reads: true, retry_key: None };
     let garbage = Request::Transaction { command: bytes("?"), only_reads: false, retry_key: None };
-    let step = call(twice.into_request()).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
+    let step = call(twice.into_request()).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
     assert_eq!(step, failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
     for (request, why) in [(mislabeled, "read-only flag"), (garbage, "version")] {
-        let step = call(request).step(ms(0), &led_by(Some(OTHER)), Input::Begin);
-        let Step::Answer(Err(Failure { reason: Reason::Invalid { why: found }, .. })) = step else {
+        let step = call(request).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
+        let Step::Answer(Err(Failure { reason: Reason::Invalid { why: actual }, .. })) = step
+        else {
             panic!("{step:?}")
         };
-        assert!(found.contains(why), "{found}");
+        assert!(actual.contains(why), "{actual}");
     }
     let limits = Limits { value_bytes_max: 4 };
     let mut call = Call::new(valid.into_request(), ms(5000), 0, limits);
     let too_large = failed(Reason::TooLarge { bytes_max: 4 }, Outcome::NotApplied);
-    assert_eq!(call.step(ms(0), &led_by(Some(ME)), Input::Begin), too_large);
+    assert_eq!(call.step(ms(0), &view_with_leader(Some(ME)), Input::Begin), too_large);
 }
 
 /// Only the leader knows a lease's remaining time. To renew a lease, a node must be the leader in
 /// the same term before and after the read barrier. Otherwise another leader may have proposed to
 /// end the lease in the meantime.
 #[test]
-fn a_lease_is_renewed_by_a_leader_that_led_all_the_time() {
+fn a_lease_is_renewed_only_if_the_leader_keeps_its_term_during_the_barrier() {
     let renew =
         || Request::Lease { action: LeaseAction::Renew { id: 7 }, key: None, retry_key: None };
-    let leader_term = |term: Option<u64>| View { leader_term: term.map(Term), ..led_by(Some(ME)) };
-    let barrier = || Input::Barrier(Ok(Index(7)));
+    let leader_term =
+        |term: Option<u64>| View { leader_term: term.map(Term), ..view_with_leader(Some(ME)) };
+    let barrier = || Input::ReadBarrier(Ok(Index(7)));
     let mut run = Run(call(renew()));
     run.step(0, Some(OTHER), Input::Begin, forward(OTHER));
-    // The request may be sent again, because renewing twice does no harm.
+    // It is safe to send the request again, because renewing twice does no harm.
     run.step(1, Some(OTHER), Input::Forwarded(Forwarded::Broken), wait_until(21));
 
     let mut call = call(renew());
     assert_eq!(call.step(ms(0), &leader_term(None), Input::Begin), wait_until(20), "just elected");
-    assert_eq!(call.step(ms(20), &leader_term(Some(2)), Input::Waited), Step::Barrier);
-    assert_eq!(call.step(ms(21), &leader_term(Some(4)), barrier()), Step::Barrier);
+    assert_eq!(call.step(ms(20), &leader_term(Some(2)), Input::Waited), Step::ReadBarrier);
+    assert_eq!(call.step(ms(21), &leader_term(Some(4)), barrier()), Step::ReadBarrier);
     assert_eq!(call.step(ms(22), &leader_term(Some(4)), barrier()), Step::Read);
     let mut store = SharedStore::new();
     let no_lease = Failure { reason: Reason::NoLease { id: 7 }, outcome: None };

@@ -15,7 +15,7 @@ use crate::sharding::{ShardAnswer, ShardRequest};
 /// Nodes of different versions talk to each other, so these bytes must not change without a new
 /// version number.
 #[test]
-fn requests_have_these_bytes() {
+fn the_encoding_of_requests_does_not_change() {
     let parts =
         encode_request(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![7]))));
     let expected = [
@@ -32,7 +32,7 @@ fn requests_have_these_bytes() {
 }
 
 #[test]
-fn results_have_these_bytes() {
+fn the_encoding_of_results_does_not_change() {
     let put = Ok(Answer::Put { revision: 9, created: true, version: 1 });
     let expected = [
         &b"\x05\0\0\0\0\x01\0\0\0"[..],              // version 5, success, put
@@ -69,7 +69,7 @@ fn encoding_and_decoding_do_not_copy_a_value() {
 #[test]
 fn invalid_requests_are_refused() {
     let valid = encode_request(&delete("k")).to_bytes();
-    let with = |at: usize, byte: u8| {
+    let with_byte = |at: usize, byte: u8| {
         let mut changed = valid.to_vec();
         changed[at] = byte;
         Bytes::from(changed)
@@ -77,11 +77,11 @@ fn invalid_requests_are_refused() {
     let put = encode_request(&put("k", "value")).to_bytes();
     let cases = [
         (Bytes::new(), "no bytes"),
-        (with(0, 1), "version 1, expected 5"),
-        (with(1, 9), "invalid request: "),
-        (with(14, 2), "invalid request: "),
-        (with(16, 1), "invalid request: "),
-        (with(12, 0xff), "invalid request: "),
+        (with_byte(0, 1), "version 1, expected 5"),
+        (with_byte(1, 9), "invalid request: "),
+        (with_byte(14, 2), "invalid request: "),
+        (with_byte(16, 1), "invalid request: "),
+        (with_byte(12, 0xff), "invalid request: "),
         ([&valid[..], b"k"].concat().into(), "1 bytes after the end"),
         (put.slice(..put.len() - 1), "a value of 5 bytes, 4 left"),
         (encode_request(&delete("")).to_bytes(), "a key must not be empty"),
@@ -249,8 +249,9 @@ fn any_transaction_result() -> impl Strategy<Value = TransactionResult> {
         any::<u64>().prop_map(|deleted| OperationResult::Deleted { deleted }),
         prop::option::of(any_record()).prop_map(OperationResult::Got),
         any_listed().prop_map(|listed| OperationResult::Listed(Box::new(listed))),
-        (any::<bool>(), any::<u32>())
-            .prop_map(|(succeeded, results)| OperationResult::Transaction { succeeded, results }),
+        (any::<bool>(), any::<u32>()).prop_map(|(succeeded, result_count)| {
+            OperationResult::Transaction { succeeded, result_count }
+        }),
     ];
     (any::<bool>(), any::<u64>(), prop::collection::vec(operation, 0..4)).prop_map(
         |(succeeded, revision, operations)| TransactionResult { succeeded, revision, operations },

@@ -7,7 +7,7 @@ use crate::store::{LogCommand, Store};
 
 /// Logs are read by later versions of the program, so these bytes must not change.
 #[test]
-fn commands_have_these_bytes() {
+fn the_encoding_of_commands_does_not_change() {
     let plain = encoded(&put("key", "value"));
     assert_eq!(&plain[..], b"\x0a\0\x01\0\x01\x05\x03keyvalue");
 
@@ -136,8 +136,8 @@ fn any_value() -> impl Strategy<Value = Bytes> {
 }
 
 fn any_keys() -> impl Strategy<Value = Keys> {
-    let limit = || prop_oneof![Just(Bytes::new()), any_key()];
-    let range = (limit(), limit()).prop_map(|(start, end)| Keys::Range(KeyRange { start, end }));
+    let bound = || prop_oneof![Just(Bytes::new()), any_key()];
+    let range = (bound(), bound()).prop_map(|(start, end)| Keys::Range(KeyRange { start, end }));
     prop_oneof![any_key().prop_map(Keys::One), range]
 }
 

@@ -8,6 +8,7 @@ use super::store::store_of;
 use super::*;
 use crate::store::Store;
 
+/// The items of a folder, separated by spaces. Subfolders are marked with `*`.
 fn names(store: &Store, range: KeyRange) -> String {
     let query = ListQuery { range, limit: 100, ..ListQuery::default() };
     let items = store.folder(&query, b'/').items.into_iter();
@@ -18,7 +19,7 @@ fn names(store: &Store, range: KeyRange) -> String {
 }
 
 #[test]
-fn keys_below_a_separator_are_one_item() {
+fn the_keys_of_a_subfolder_are_listed_as_one_item() {
     let keys = ["app", "app/", "app/a", "app/db/host", "app/db/port", "app/z", "b/1", "b/2", "c"];
     let store = store_of(&keys.map(|key| put(key, "v")));
     assert_eq!(names(&store, KeyRange::default()), "app app/* b/* c");

@@ -57,7 +57,7 @@ fn a_change_has_the_records_before_and_after_it() {
 }
 
 #[test]
-fn a_compacted_history_refuses_what_it_has_forgotten() {
+fn reads_of_compacted_revisions_are_refused() {
     let mut store = Store::default();
     (1..=9).for_each(|n| drop(store.apply(&encoded(&put("a", &n.to_string())))));
     compact(&mut store, 5);
@@ -67,7 +67,7 @@ fn a_compacted_history_refuses_what_it_has_forgotten() {
     assert_eq!(store.get_at(b"a", 4), Err(Compacted { oldest: 5 }));
     assert_eq!(store.get_at(b"a", 5).unwrap().unwrap().value, "4");
     compact(&mut store, 2);
-    assert_eq!(store.oldest_revision(), 5, "compaction never goes back");
+    assert_eq!(store.oldest_revision(), 5, "compacting to an older revision must have no effect");
     compact(&mut store, 100);
     assert_eq!((store.oldest_revision(), changes(&store, id(10, 0)).unwrap().0.len()), (10, 1));
     let raised = store.with_revisions_raised(100);
@@ -139,11 +139,11 @@ proptest! {
         compact_to in 0..40u64,
     ) {
         let (mut store, mut model) = (SharedStore::new(), Model::default());
-        let mut past = BTreeMap::from([(1, model.clone())]);
+        let mut model_by_revision = BTreeMap::from([(1, model.clone())]);
         for (n, command) in commands.iter().enumerate() {
             store.apply(at(n + 1), &command.encode());
             model.apply(command);
-            past.insert(model.revision, model.clone());
+            model_by_revision.insert(model.revision, model.clone());
         }
         let mut replayed = BTreeMap::new();
         let events = read_all(&store.view(), EventId::default(), batch_size);
@@ -162,7 +162,7 @@ proptest! {
         restore(&mut restored, &pieces(store.snapshot())).unwrap();
         prop_assert!(restored.view() == store.view());
         let view = restored.view();
-        for (revision, model) in past {
+        for (revision, model) in model_by_revision {
             if revision < view.oldest_revision() {
                 prop_assert!(view.list_at(&query, revision).is_err());
                 continue;
@@ -182,8 +182,8 @@ fn a_compaction_forgets_no_more_than_it_has_to() {
         store.apply(LogPosition::default(), &encoded(&put("a", &format!("{number:1000}"))));
     }
     let (changes, bytes) = store.view().history_size();
-    let revision = store.compaction_due(bytes - 1, 10_000).unwrap();
+    let revision = store.due_compaction_revision(bytes - 1, 10_000).unwrap();
     assert!((2..101).contains(&revision), "{revision} of {changes} changes");
-    assert_eq!(store.compaction_due(bytes, 10_000), None);
-    assert_eq!(store.compaction_due(0, 10), Some(12), "at most ten at a time");
+    assert_eq!(store.due_compaction_revision(bytes, 10_000), None);
+    assert_eq!(store.due_compaction_revision(0, 10), Some(12), "must drop at most ten changes");
 }

@@ -40,7 +40,7 @@ impl Node {
     }
 
     /// The commands that the leader of `term` would propose at time `now`, such as ending a lease.
-    fn due(&self, now: u64, term: u64) -> Vec<Bytes> {
+    fn due_commands(&self, now: u64, term: u64) -> Vec<Bytes> {
         UPKEEP.due(&self.store, || ms(now), Term(term), Index(self.index))
     }
 
@@ -106,7 +106,7 @@ fn neither_a_lease_nor_a_range_can_have_too_many_keys() {
 /// Regression: all keys that a transaction attached to any lease were counted against each of its
 /// leases, so the transaction was refused although each lease had room for its own keys.
 #[test]
-fn only_its_own_keys_count_against_the_limit_of_a_lease() {
+fn keys_of_other_leases_do_not_count_against_the_key_limit_of_a_lease() {
     let mut node = Node::default();
     node.grant(7, 5000);
     node.grant(8, 5000);
@@ -133,43 +133,47 @@ fn only_its_own_keys_count_against_the_limit_of_a_lease() {
 }
 
 #[test]
-fn a_leader_ends_what_was_not_renewed_in_its_full_time() {
+fn a_leader_ends_a_lease_that_was_not_renewed_within_its_ttl() {
     let mut node = Node::default();
     node.grant(7, 3000);
     node.put("a", Expiry::WithLease { id: 7 });
     node.put("b", AFTER_A_SECOND);
-    assert!(node.due(10_000, 1).is_empty(), "the leader starts its timers now");
-    assert!(node.due(10_999, 1).is_empty());
-    let ends = node.due(11_000, 1);
-    assert_eq!(ends.len(), 1);
-    assert!(node.due(11_100, 1).is_empty(), "the end was already proposed");
-    node.apply(1, &ends[0]);
+    assert!(node.due_commands(10_000, 1).is_empty(), "the leader starts its timers now");
+    assert!(node.due_commands(10_999, 1).is_empty());
+    let end_commands = node.due_commands(11_000, 1);
+    assert_eq!(end_commands.len(), 1);
+    assert!(node.due_commands(11_100, 1).is_empty(), "the end was already proposed");
+    node.apply(1, &end_commands[0]);
     assert_eq!(node.keys(), "a");
 
     let info = node.store.lease(7, ms(12_500), Term(1), true).expect("lease 7 is alive");
     assert_eq!((info.left_ms, info.keys), (Some(3000), vec![bytes("a")]));
     assert_eq!(node.store.lease(7, ms(13_500), Term(1), false).unwrap().left_ms, Some(2000));
-    assert!(node.due(15_499, 1).is_empty());
-    assert_eq!(node.due(15_500, 1).len(), 1);
-    assert_eq!(node.store.lease(7, ms(15_500), Term(1), true), None, "its end may be in the log");
-    assert_eq!(node.due(20_500, 1).len(), 1, "a lost proposal is repeated");
+    assert!(node.due_commands(15_499, 1).is_empty());
+    assert_eq!(node.due_commands(15_500, 1).len(), 1);
+    assert_eq!(
+        node.store.lease(7, ms(15_500), Term(1), true),
+        None,
+        "no renewal once the end is proposed"
+    );
+    assert_eq!(node.due_commands(20_500, 1).len(), 1, "a lost proposal is repeated");
 }
 
 /// A command that ends a lease is ignored if it enters the log in a later term than the one in
 /// which the lease expired. The leader of the later term restarts every TTL, even if the same node
 /// was the leader before.
 #[test]
-fn an_end_counts_only_in_the_term_in_which_it_was_due() {
+fn a_command_to_end_a_lease_is_ignored_in_a_later_term() {
     let mut node = Node::default();
     node.put("a", AFTER_A_SECOND);
-    node.due(0, 1);
-    let ends = node.due(1000, 1);
-    assert!(node.due(1100, 3).is_empty());
-    node.apply(3, &ends[0]);
+    node.due_commands(0, 1);
+    let end_commands = node.due_commands(1000, 1);
+    assert!(node.due_commands(1100, 3).is_empty());
+    node.apply(3, &end_commands[0]);
     assert_eq!(node.keys(), "a");
-    assert!(node.due(2099, 3).is_empty());
-    let ends = node.due(2100, 3);
-    node.apply(3, &ends[0]);
+    assert!(node.due_commands(2099, 3).is_empty());
+    let end_commands = node.due_commands(2100, 3);
+    node.apply(3, &end_commands[0]);
     assert_eq!(node.keys(), "");
 }
 
@@ -208,18 +212,18 @@ proptest! {
         prop_assert!(restored.view() == view);
 
         // After all leases have ended, only the keys without a lease are left.
-        let lasting: String = view
+        let unleased_keys: String = view
             .list(&ListQuery { limit: 100, ..ListQuery::default() })
             .items
             .iter()
             .filter(|(key, _)| view.lease_of(key).is_none())
             .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
             .collect();
-        node.due(0, 1);
-        for end in node.due(1000, 1) {
+        node.due_commands(0, 1);
+        for end in node.due_commands(1000, 1) {
             node.apply(1, &end);
         }
-        prop_assert_eq!((node.keys(), node.store.view().lease_count()), (lasting, 0));
+        prop_assert_eq!((node.keys(), node.store.view().lease_count()), (unleased_keys, 0));
     }
 }
 
@@ -240,7 +244,7 @@ fn lease_commands_survive_encoding() {
 }
 
 /// The snapshot of a store in which the keys `a` and `b` have a TTL. In the lease entry of `b`, the
-/// key is overwritten with `key` and the lease number with `number`.
+/// key is overwritten with `key` and the lease's internal number with `number`.
 fn snapshot_with_lease(key: u8, number: u8) -> Bytes {
     let mut node = Node::default();
     node.put("a", AFTER_A_SECOND);
@@ -264,8 +268,8 @@ fn a_snapshot_with_invalid_leases_does_no_harm() {
     // In this snapshot, a lease is attached to the missing key `c`. The lease ends, and then `c` is
     // written.
     restore(&mut node.store, &[snapshot_with_lease(b'c', 2)]).unwrap();
-    node.due(0, 1);
-    for end in node.due(1000, 1) {
+    node.due_commands(0, 1);
+    for end in node.due_commands(1000, 1) {
         node.apply(1, &end);
     }
     node.put("c", AFTER_A_SECOND);

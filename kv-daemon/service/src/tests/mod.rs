@@ -26,13 +26,13 @@ use crate::request::{
     Condition, ListQuery, ListShape, OperationResult, Request, RevisionMatch, TransactionResult,
 };
 use crate::store::command::{Command, Reply};
-use crate::upkeep::{ANSWERS_KEPT_FOR, FROZEN_MAX, Upkeep};
+use crate::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 
 /// The default durations, and no limit on the size of the history.
 const UPKEEP: Upkeep = Upkeep {
     history_bytes_max: u64::MAX,
     answers_kept_for: ANSWERS_KEPT_FOR,
-    frozen_max: FROZEN_MAX,
+    freeze_timeout: FREEZE_TIMEOUT,
 };
 
 fn bytes(text: &str) -> Bytes {

@@ -55,15 +55,15 @@ impl Model {
             let result = match operation {
                 Operation::Put { key, value } => self.put(key, value, revision),
                 Operation::Delete(keys) => {
-                    let gone = self.keys_in(keys);
-                    for key in &gone {
+                    let deleted_keys = self.keys_in(keys);
+                    for key in &deleted_keys {
                         self.records.remove(key);
                         self.lease_of.remove(key);
                     }
-                    if !gone.is_empty() {
+                    if !deleted_keys.is_empty() {
                         self.revision = revision;
                     }
-                    OperationResult::Deleted { deleted: gone.len() as u64 }
+                    OperationResult::Deleted { deleted: deleted_keys.len() as u64 }
                 }
                 Operation::Get(key) => OperationResult::Got(self.records.get(key).cloned()),
                 Operation::List(query) => OperationResult::Listed(Box::new(self.list(query))),
@@ -80,17 +80,17 @@ impl Model {
                     if let Some(record) = self.records.get_mut(key) {
                         record.lease = self.lease_of.get(key).copied().unwrap_or(0);
                     }
-                    OperationResult::Expires { found }
+                    OperationResult::ExpirySet { found }
                 }
                 Operation::Query(_) | Operation::Rewrite { .. } => {
                     unreachable!("queries and rewrites are tested in `query.rs`")
                 }
                 Operation::Transaction(inner) => {
-                    let mut inside = Vec::new();
-                    let succeeded = self.execute(before, inner, revision, &mut inside);
-                    let count = inside.len() as u32;
-                    results.push(OperationResult::Transaction { succeeded, results: count });
-                    results.extend(inside);
+                    let mut nested_results = Vec::new();
+                    let succeeded = self.execute(before, inner, revision, &mut nested_results);
+                    let result_count = nested_results.len() as u32;
+                    results.push(OperationResult::Transaction { succeeded, result_count });
+                    results.extend(nested_results);
                     continue;
                 }
             };
@@ -142,11 +142,11 @@ impl Model {
             Test::Value(relation, wanted) => {
                 record.is_some_and(|record| relation.holds(record.value.cmp(wanted)))
             }
-            Test::RevisionAmong(these) => {
-                record.is_some_and(|record| these.contains(&record.mod_revision))
+            Test::RevisionAmong(revisions) => {
+                record.is_some_and(|record| revisions.contains(&record.mod_revision))
             }
-            Test::RevisionNotAmong(these) => {
-                record.is_none_or(|record| !these.contains(&record.mod_revision))
+            Test::RevisionNotAmong(revisions) => {
+                record.is_none_or(|record| !revisions.contains(&record.mod_revision))
             }
         })
     }

@@ -35,12 +35,13 @@ fn map_of(names: &[&str]) -> ShardMap {
 }
 
 /// The map that results from `change`, with all its moves completed.
-fn after(map: &ShardMap, change: Change) -> ShardMap {
+fn map_after(map: &ShardMap, change: Change) -> ShardMap {
     let mut next = map.clone();
     next.apply_plan(&map.plan(change).unwrap()).unwrap();
     next
 }
 
+/// The command that gives `map` to the cluster called `me`.
 pub(super) fn set_map(me: &str, map: &ShardMap) -> Bytes {
     SetMap { cluster: id(me), text: map.to_json().into() }.encode()
 }
@@ -51,12 +52,12 @@ fn key_of(map: &ShardMap, cluster: &str, n: usize) -> String {
     keys.filter(|key| map.route(key.as_bytes()).member.id.as_str() == cluster).nth(n).unwrap()
 }
 
-fn set_reply(epoch: u64, changed: bool) -> Reply {
+fn map_set_reply(epoch: u64, changed: bool) -> Reply {
     Reply::MapSet { epoch: Epoch(epoch), changed }
 }
 
 #[test]
-fn commands_have_these_bytes() {
+fn set_map_has_a_stable_encoding_and_malformed_commands_change_nothing() {
     let set = SetMap { cluster: id("a"), text: bytes("{}") };
     assert_eq!(&set.encode()[..], b"\x02\x01a{}");
     assert_eq!(SetMap::decode(&set.encode()), Ok(set));
@@ -71,19 +72,19 @@ fn commands_have_these_bytes() {
 #[test]
 fn a_refused_map_leaves_the_old_one_in_use() {
     let first = map_of(&["a", "b"]);
-    let second = after(&first, Change::Weight(id("a"), 3));
+    let second = map_after(&first, Change::Weight(id("a"), 3));
     let mut store = Store::default();
-    assert_eq!(store.apply(&set_map("a", &second)), set_reply(2, true));
+    assert_eq!(store.apply(&set_map("a", &second)), map_set_reply(2, true));
     assert_eq!(
         store.apply(&set_map("a", &second)),
-        set_reply(2, false),
+        map_set_reply(2, false),
         "the cluster already follows this map"
     );
     let before = store.clone();
     let refused: Vec<(Bytes, &str)> = vec![
         (set_map("a", &first), "a shard map of epoch 1 cannot replace one of epoch 2"),
-        (set_map("a", &after(&first, Change::Weight(id("a"), 4))), "also has epoch 2"),
-        (set_map("b", &after(&second, Change::Drain(id("b")))), "called a in its log, not b"),
+        (set_map("a", &map_after(&first, Change::Weight(id("a"), 4))), "also has epoch 2"),
+        (set_map("b", &map_after(&second, Change::Drain(id("b")))), "called a in its log, not b"),
         (set_map("a", &map_of(&["b", "c"])), "cannot replace"),
         (SetMap { cluster: id("a"), text: bytes("{") }.encode(), "not a shard map in JSON"),
     ];
@@ -97,7 +98,7 @@ fn a_refused_map_leaves_the_old_one_in_use() {
 }
 
 #[test]
-fn a_map_that_would_lose_keys_is_refused_with_their_number() {
+fn a_map_that_would_lose_keys_is_refused_and_the_error_counts_the_keys() {
     let map = map_of(&["a", "b"]);
     let (ours, theirs) = (key_of(&map, "a", 0), [key_of(&map, "b", 0), key_of(&map, "b", 1)]);
     let mut store = Store::default();
@@ -113,7 +114,7 @@ fn a_map_that_would_lose_keys_is_refused_with_their_number() {
         );
         store.apply(&encoded(&delete(key)));
     }
-    assert_eq!(store.apply(&set_map("a", &map)), set_reply(1, true));
+    assert_eq!(store.apply(&set_map("a", &map)), map_set_reply(1, true));
     assert!(store.get(ours.as_bytes()).unwrap().is_some());
 }
 
@@ -183,7 +184,7 @@ fn keys_of_other_clusters_are_neither_read_nor_written() {
 #[test]
 fn a_snapshot_contains_the_ownership() {
     let first = map_of(&["a", "b"]);
-    let second = after(&first, Change::Drain(id("b")));
+    let second = map_after(&first, Change::Drain(id("b")));
     let mut store = SharedStore::new();
     store.apply(at(1), &set_map("a", &first));
     store.apply(at(2), &encoded(&put(&key_of(&first, "a", 0), "v")));
@@ -250,6 +251,7 @@ pub(super) fn view(ownership: &Ownership) -> View<'_> {
     }
 }
 
+/// A call for a request that was forwarded `hops` times. `epoch` is that of the client's shard map.
 pub(super) fn call(request: &Request, hops: u8, epoch: Option<u64>) -> Call {
     Call::new(request.clone(), ms(5000), hops, Limits::default()).with_client_epoch(epoch)
 }
@@ -292,12 +294,12 @@ fn a_request_for_another_cluster_is_forwarded_or_redirected() {
         let step = call(&put(&ours, "v"), 0, epoch).step(ms(0), &view(&ownership), Input::Begin);
         assert_eq!(step, Step::Propose(encoded(&put(&ours, "v"))));
         let step = call(&get(&ours), 0, epoch).step(ms(0), &view(&ownership), Input::Begin);
-        assert_eq!(step, Step::Barrier);
+        assert_eq!(step, Step::ReadBarrier);
     }
     let query = ListQuery { limit: 1, ..ListQuery::default() };
     let list = Request::List { query, revision: None, level: ReadLevel::Linearizable };
     let step = call(&list, 0, Some(1)).step(ms(0), &view(&ownership), Input::Begin);
-    assert_eq!(step, Step::Barrier, "a list reads only this cluster");
+    assert_eq!(step, Step::ReadBarrier, "a list reads only this cluster");
 }
 
 /// The client gets the answer of the other cluster, or the outcome `Unknown` if no answer arrives.
@@ -334,7 +336,7 @@ fn a_forwarded_write_reports_its_true_outcome() {
     ] {
         let mut call = forwarded_call(request);
         let step = call.step(ms(9), &view(&ownership), Input::Forwarded(result.clone()));
-        assert_eq!(step, Step::WaitForLeader { until: ms(29) });
+        assert_eq!(step, Step::WaitToRetry { until: ms(29) });
         let step = call.step(ms(29), &view(&ownership), Input::Waited);
         assert!(matches!(step, Step::ForwardToCluster { .. }), "{step:?}");
         let late = ms(9) + LEADER_WAIT_MAX;
@@ -349,7 +351,7 @@ fn a_forwarded_write_reports_its_true_outcome() {
 #[test]
 fn a_request_that_the_store_refuses_is_forwarded() {
     let first = map_of(&["a", "b"]);
-    let second = after(&first, Change::Drain(id("a")));
+    let second = map_after(&first, Change::Drain(id("a")));
     let before = ownership_of(&first);
     let now = Ownership::install(Some(&before), &id("a"), second, |_| 0).unwrap().unwrap();
     let key = key_of(&first, "a", 0);
@@ -362,8 +364,8 @@ fn a_request_that_the_store_refuses_is_forwarded() {
     assert_eq!(write.step(ms(5), &view(&now), refused), forwarded);
 
     let mut read = call(&get(&key), 0, None);
-    assert_eq!(read.step(ms(0), &view(&before), Input::Begin), Step::Barrier);
-    assert_eq!(read.step(ms(1), &view(&before), Input::Barrier(Ok(Index(7)))), Step::Read);
+    assert_eq!(read.step(ms(0), &view(&before), Input::Begin), Step::ReadBarrier);
+    assert_eq!(read.step(ms(1), &view(&before), Input::ReadBarrier(Ok(Index(7)))), Step::Read);
     assert_eq!(read.step(ms(2), &view(&now), Input::WrongCluster), forwarded);
 }
 
@@ -377,7 +379,7 @@ fn a_request_that_waits_for_another_cluster_names_the_reason_at_its_deadline() {
         let mut waiting = Call::new(theirs.clone(), ms(10), 0, Limits::default());
         waiting.step(ms(0), &view, Input::Begin);
         let step = waiting.step(ms(0), &view, Input::Forwarded(Forwarded::NothingSent));
-        assert_eq!(step, Step::WaitForLeader { until: ms(10) });
+        assert_eq!(step, Step::WaitToRetry { until: ms(10) });
         let step = waiting.step(ms(10), &view, Input::Waited);
         let unreachable = Reason::Unreachable { cluster: id("b") };
         assert_eq!(step, failed(unreachable, Some(Outcome::NotApplied)));
@@ -400,11 +402,14 @@ fn a_map_is_proposed_like_a_write_and_a_refusal_is_reported() {
     let step = accepted.step(ms(0), &view, Input::Begin);
     assert_eq!(step, Step::Propose(set_map("a", &map)));
     let answer = Answer::MapSet { epoch: 1, changed: true };
-    assert_eq!(accepted.step(ms(1), &view, applied(set_reply(1, true))), Step::Answer(Ok(answer)));
+    assert_eq!(
+        accepted.step(ms(1), &view, applied(map_set_reply(1, true))),
+        Step::Answer(Ok(answer))
+    );
 
     let mut refused = call(&request, 0, None);
     refused.step(ms(0), &view, Input::Begin);
-    let refusal = MapRefused::HoldsKeys { keys: 2 };
+    let refusal = MapRefused::HoldsForeignKeys { keys: 2 };
     let (why, reply) = (refusal.to_string(), Reply::MapRefused(Box::new(refusal)));
     let step = refused.step(ms(1), &view, applied(reply));
     assert_eq!(step, failed(Reason::MapRefused { why }, Some(Outcome::NotApplied)));

@@ -50,7 +50,7 @@ fn a_query_filters_then_sorts_then_limits() {
 }
 
 #[test]
-fn a_refused_operation_undoes_those_before_it() {
+fn a_refused_operation_rolls_back_the_whole_transaction() {
     let mut store = Store::default();
     execute(&mut store, vec![put("a", "1")]);
     store.apply(&encode_compact(2));
@@ -67,7 +67,7 @@ fn a_refused_operation_undoes_those_before_it() {
 }
 
 #[test]
-fn events_keep_the_lease_of_their_write_also_in_a_snapshot() {
+fn events_record_the_lease_of_their_write_and_survive_a_snapshot() {
     let mut store = Store::default();
     store.apply(&LeaseCommand::Grant { id: 7, ttl_ms: 1000, key: Bytes::new() }.encode());
     let expire = |expiry| Operation::Expire { key: "a".into(), expiry };
@@ -87,7 +87,7 @@ fn events_keep_the_lease_of_their_write_also_in_a_snapshot() {
 }
 
 #[test]
-fn no_command_visits_all_of_a_long_history() {
+fn queries_and_compactions_limit_how_much_of_a_long_history_they_visit() {
     let mut store = Store::default();
     for _ in 0..5 {
         execute(&mut store, (0..40_000).map(|key| put(key.to_string(), "")).collect());
@@ -95,6 +95,7 @@ fn no_command_visits_all_of_a_long_history() {
     let old = Query { revision: Some(2), ..Query::of(KeyRange::of_key(b"1")) };
     let refused = execute(&mut store, vec![Operation::Query(Box::new(old))]);
     assert_eq!(refused, Reply::Refused(Refusal::TooManyKeys));
+    // A compaction is limited too, so it takes two commands to reach revision 6.
     for oldest in [5, 6] {
         assert_eq!(store.apply(&encode_compact(6)), Reply::Compacted { oldest });
     }

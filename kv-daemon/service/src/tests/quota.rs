@@ -1,7 +1,7 @@
 //! Tests of the quota: which writes a full store refuses.
 
 use super::*;
-use crate::quota::needs_room;
+use crate::quota::needs_more_memory;
 use crate::request::LeaseAction;
 use crate::store::command::Operation;
 use crate::store::shared::SharedStore;
@@ -29,7 +29,8 @@ fn writes_that_free_memory_need_no_room() {
         (transaction(vec![Operation::Transaction(Box::new(inner))]), true),
         (Request::Lease { action: grant, key: None, retry_key: None }, true),
     ] {
-        assert_eq!(needs_room(&request, &shared), expected, "{request:?}");
+        assert_eq!(needs_more_memory(&request, &shared), expected, "{request:?}");
     }
+    // The key and its value have 4 bytes, and each key has an overhead of 200 bytes.
     assert_eq!(shared.view().used_bytes(), 204);
 }

@@ -16,7 +16,7 @@ use crate::store::command::{Keys, Operation};
 use crate::store::shared::SharedStore;
 
 /// Adds the retry key `key` to a put or delete.
-fn once(request: Request, key: &str) -> Request {
+fn with_retry_key(request: Request, key: &str) -> Request {
     let retry_key = Some(bytes(key));
     match request {
         Request::Put { key, value, condition } => {
@@ -36,7 +36,7 @@ fn apply(store: &mut SharedStore, index: u64, command: &Bytes) -> Reply {
 #[test]
 fn a_repeated_write_is_carried_out_once() {
     let mut store = SharedStore::new();
-    let first = encoded(&once(put_if("a", "1", if_none_match(RevisionMatch::Any)), "x"));
+    let first = encoded(&with_retry_key(put_if("a", "1", if_none_match(RevisionMatch::Any)), "x"));
     let done = succeeded(2, vec![OperationResult::Put { created: true, version: 1 }]);
     assert_eq!(apply(&mut store, 1, &first), done);
     apply(&mut store, 2, &encoded(&delete("a")));
@@ -44,7 +44,7 @@ fn a_repeated_write_is_carried_out_once() {
     // answer.
     assert_eq!(apply(&mut store, 3, &first), done);
     assert_eq!((store.revision(), store.view().key_count()), (3, 0));
-    let other = encoded(&once(put("a", "2"), "x"));
+    let other = encoded(&with_retry_key(put("a", "2"), "x"));
     assert_eq!(apply(&mut store, 4, &other), Reply::RetryKeyReused);
 
     // The saved answer survives a restart from a snapshot.
@@ -73,7 +73,7 @@ fn a_refused_write_does_not_use_up_its_retry_key() {
 }
 
 #[test]
-fn answers_are_forgotten_after_their_time_and_not_to_make_room() {
+fn saved_answers_are_forgotten_when_they_expire_but_never_to_make_room() {
     let mut store = SharedStore::new();
     let answers_kept_for = Duration::from_secs(100);
     let upkeep = Upkeep { answers_kept_for, ..UPKEEP };
@@ -90,13 +90,13 @@ fn answers_are_forgotten_after_their_time_and_not_to_make_room() {
         )
     };
     apply(&mut store, 1, &encoded(&put("large", &"v".repeat(1 << 20))));
-    let refused = (0..200).find(|name| write(&mut store, *name) == Reply::TooManyAnswers);
-    assert_eq!(refused, Some(64));
+    let first_refused = (0..200).find(|name| write(&mut store, *name) == Reply::TooManyRetryKeys);
+    assert_eq!(first_refused, Some(64));
     assert!(upkeep.due(&store, || ms(0), Term(1), Index(30)).is_empty());
     assert!(upkeep.due(&store, || ms(99_999), Term(1), Index(64)).is_empty());
     let due = upkeep.due(&store, || ms(100_000), Term(1), Index(64));
     let [forget] = &due[..] else { panic!("{due:?}") };
-    assert_eq!(LogCommand::decode(forget), Ok(LogCommand::Forget(Index(30))));
+    assert_eq!(LogCommand::decode(forget), Ok(LogCommand::ForgetAnswers(Index(30))));
     apply(&mut store, 100, forget);
     assert!(matches!(write(&mut store, 100), Reply::Transaction(_)), "there is room again");
 }
@@ -112,8 +112,8 @@ fn a_retry_key_has_1_to_128_bytes() {
         assert_eq!(LogCommand::decode(&command).is_ok(), is_valid);
     }
     // Nested retry keys are refused, because decoding deep nesting could overflow the stack.
-    let once = |command: &Bytes| encode_with_retry_key(&bytes("x"), command, KeepValues::Yes);
-    let nested = once(&once(&encoded(&delete("a"))));
+    let wrap = |command: &Bytes| encode_with_retry_key(&bytes("x"), command, KeepValues::Yes);
+    let nested = wrap(&wrap(&encoded(&delete("a"))));
     LogCommand::decode(&nested).expect_err("nested");
 }
 
@@ -141,18 +141,18 @@ fn a_failed_condition_keeps_no_value() {
 #[test]
 fn answers_of_any_size_survive_a_snapshot() {
     let mut store = SharedStore::new();
-    let mut kept = Vec::new();
+    let mut replies_and_commands = Vec::new();
     for (index, size) in (1..).step_by(2).zip([0, 100, 10_000, 1 << 20]) {
         store.apply(at(index), &encoded(&put("a", &"v".repeat(size))));
         let then = vec![Operation::Get(bytes("a")), Operation::Delete(Keys::One(bytes("a")))];
         let command = Command { then, ..Command::default() }.encode();
         let command = encode_with_retry_key(&bytes(&size.to_string()), &command, KeepValues::Yes);
-        kept.push((store.apply(at(index + 1), &command), command));
+        replies_and_commands.push((store.apply(at(index + 1), &command), command));
     }
     let mut restored = SharedStore::new();
     restore(&mut restored, &pieces(store.snapshot())).unwrap();
     assert_eq!(restored.view(), store.view());
-    for (reply, command) in &kept {
+    for (reply, command) in &replies_and_commands {
         assert_eq!(store.apply(at(100), command), *reply);
         assert_eq!(restored.apply(at(100), command), *reply);
     }

@@ -38,7 +38,7 @@ fn contains(store: &SharedStore, key: &[u8]) -> bool {
 
 /// Snapshots are read by later versions of the program, so these bytes must not change.
 #[test]
-fn a_snapshot_has_these_bytes() {
+fn the_snapshot_format_is_stable() {
     let store = store_of(&[put("b", "xy"), put("a", ""), put("b", "z")]);
     // Revision 4, two records, a history from revision 0 on with three changes, and nothing else.
     let header = b"\x05\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\
@@ -139,6 +139,8 @@ fn an_invalid_snapshot_is_refused_and_does_not_change_the_store() {
     let with = |at, byte| changed(&good, at, byte);
     let deleted = pieces(store_of(&[put("a", ""), delete("a")]).snapshot()).remove(0);
     let too_large = Bytes::from(vec![1; PIECE_BYTES_MAX + 1]);
+    // The offsets of the two records and of the first change. The header has 41 bytes, and each
+    // record has 38 bytes before its key and value.
     let (first, second) = (41, 41 + 38 + 3);
     let change = second + 38 + 2;
     let with_change = |at, byte| changed(&with_history, change + at, byte);
@@ -196,12 +198,12 @@ fn every_truncated_snapshot_is_refused() {
     let good = pieces(store_of(&[put("a", "xy"), put("b", "")]).snapshot()).remove(0);
     for len in 1..good.len() {
         let mut store = SharedStore::new();
-        restore(&mut store, &[good.slice(..len)]).expect_err("half a snapshot");
+        restore(&mut store, &[good.slice(..len)]).expect_err("a truncated snapshot was accepted");
     }
 }
 
 #[test]
-fn a_snapshot_must_begin_before_its_pieces_and_end() {
+fn a_restore_refuses_a_piece_or_an_end_without_a_begin() {
     let mut store = SharedStore::new();
     store.restore(Restore::Piece(bytes("x"))).expect_err("a piece without a beginning");
     store.restore(Restore::End).expect_err("an end without a beginning");
@@ -209,7 +211,7 @@ fn a_snapshot_must_begin_before_its_pieces_and_end() {
 
 /// A restored value has its own buffer, with no spare capacity.
 #[test]
-fn restored_values_own_exactly_their_bytes() {
+fn restored_values_have_unshared_buffers_without_spare_capacity() {
     // The values are large, because a short buffer cannot report whether it is shared; see
     // `raft_core::buffer`.
     let sizes = [600, PIECE_BYTES + 1, 2 * PIECE_BYTES + 12_345];
@@ -219,7 +221,7 @@ fn restored_values_own_exactly_their_bytes() {
         restore(&mut store, &pieces).unwrap();
         let value = store.get(b"k").unwrap().0.unwrap().value;
         drop(store);
-        let owned = value.try_into_mut().expect("the buffer is not shared");
+        let owned = value.try_into_mut().expect("the buffer must not be shared");
         assert_eq!((owned.len(), owned.capacity()), (size, size));
     }
     let piece = pieces(store_of(&[put("a", "xy"), put("b", "z")]).snapshot()).remove(0);

@@ -68,7 +68,7 @@ fn only_changes_raise_the_revision() {
 }
 
 #[test]
-fn no_old_revision_fits_a_store_with_raised_revisions() {
+fn no_old_revision_matches_after_the_revisions_are_raised() {
     let old = store_of(&[put("a", "1"), put("b", "1"), put("a", "2"), delete("b")]);
     let mut store = old.with_revisions_raised(100);
     assert_eq!((store.revision(), store.key_count(), store.bytes()), (106, 1, old.bytes()));
@@ -138,7 +138,7 @@ fn a_transaction_makes_one_revision_and_its_operations_see_each_other() {
 /// As in etcd: the version and revisions of a missing key count as 0, and any compare of its value
 /// fails.
 #[test]
-fn a_compare_of_a_missing_key_or_an_empty_range() {
+fn a_missing_key_or_an_empty_range_compares_as_in_etcd() {
     let store = store_of(&[put("a/1", "x"), put("a/2", "y")]);
     let is_zero = || Test::Number(Field::ModRevision, Relation::Equal, 0);
     let has_value = |relation| Test::Value(relation, bytes(""));
@@ -177,8 +177,8 @@ fn a_transaction_inside_another_has_compares_of_its_own() {
     let put_done = |created, version| OperationResult::Put { created, version };
     let done = vec![
         put_done(false, 2),
-        OperationResult::Transaction { succeeded: false, results: 0 },
-        OperationResult::Transaction { succeeded: true, results: 2 },
+        OperationResult::Transaction { succeeded: false, result_count: 0 },
+        OperationResult::Transaction { succeeded: true, result_count: 2 },
         OperationResult::Deleted { deleted: 1 },
         put_done(true, 1),
     ];
@@ -198,7 +198,7 @@ fn a_transaction_with_too_large_results_changes_nothing() {
     assert!(store == before);
     let Reply::Transaction(result) = store.apply(&then(vec![get("a"), op_delete("b")]).encode())
     else {
-        panic!("one large value fits")
+        panic!("a result with only one large value was refused")
     };
     assert_eq!((result.revision, store.key_count()), (4, 1));
 }
@@ -235,7 +235,7 @@ fn the_rules_for_transactions_are_checked() {
 /// The routing keys decide which cluster serves a transaction. A range has a routing key only if
 /// all its keys share a hash tag (the `{t}` in `{t}/x`).
 #[test]
-fn the_routing_keys_of_a_transaction() {
+fn a_transaction_is_routed_by_its_keys_and_tagged_ranges() {
     let command = Command {
         compares: vec![Compare { keys: prefix("{t}/x"), test: Test::EXISTS }],
         then: vec![op_put("a", "1"), Operation::Get(bytes("b"))],
@@ -243,11 +243,11 @@ fn the_routing_keys_of_a_transaction() {
     };
     let keys: [&[u8]; 4] = [b"{t}/x", b"a", b"b", b"c"];
     assert_eq!(command.routing_keys(), keys);
-    assert!(!command.mixes_slots());
+    assert!(!command.combines_multi_slot_range());
     let untagged = then(vec![Operation::Delete(prefix("x{t"))]);
-    assert!(untagged.routing_keys().is_empty() && !untagged.mixes_slots());
+    assert!(untagged.routing_keys().is_empty() && !untagged.combines_multi_slot_range());
     let mixed = then(vec![Operation::Delete(prefix("x")), op_put("a", "1")]);
-    assert!(mixed.mixes_slots());
+    assert!(mixed.combines_multi_slot_range());
 }
 
 /// Changes of the store do not affect a view that was taken before.
@@ -314,7 +314,7 @@ fn a_page_of_large_values_is_shorter_and_has_a_next_page() {
     let page = store.list(&ListQuery { limit: 10, ..ListQuery::default() });
     assert_eq!(page.count, 1, "the first item is included whatever its size");
     let keys = ListQuery { limit: 10, shape: ListShape::Keys, ..ListQuery::default() };
-    assert_eq!(store.list(&keys).count, 3, "keys have no values to count");
+    assert_eq!(store.list(&keys).count, 3, "values do not count in a list of keys only");
 }
 
 /// A few keys with common prefixes. Some are short enough to be stored inline and some are not.

@@ -2,7 +2,8 @@
 //! log (appends). They carry the peer's requests and this node's answers. `endpoints.rs` checks the
 //! HTTP requests that open them.
 //!
-//! If a peer's process dies, this node first notices because the peer's streams end.
+//! When one of these streams ends, the peer's process might have died, so this node checks at once
+//! whether the peer still runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +22,7 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use crate::cluster::transport::endpoints::CONTROL_BYTES_MAX;
-use crate::cluster::transport::headers::PROTOCOL_NAME;
+use crate::cluster::transport::headers::UPGRADE_PROTOCOL;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, UpgradedStream};
@@ -31,7 +32,7 @@ const ANSWERS_BYTES_MAX: u64 = 1 << 20;
 
 /// When a disk sync blocks the log thread (the thread that reads appends) for longer than this, the
 /// `bulk` runtime (see `PeerThreads`) takes over the reading.
-const SLOW_SYNC: Duration = Duration::from_millis(20);
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(20);
 
 impl Shared {
     /// Accepts a stream from `sender`. The stream is served once the returned response has been
@@ -57,7 +58,7 @@ impl Shared {
         let mut response = Response::default();
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        response.headers_mut().insert(UPGRADE, PROTOCOL_NAME);
+        response.headers_mut().insert(UPGRADE, UPGRADE_PROTOCOL);
         response
     }
 
@@ -149,7 +150,8 @@ impl Shared {
     async fn read_during_sync(self: Arc<Self>, stream: Arc<LogStream>) {
         let sync_finished = stream.sync_finished.notified();
         tokio::pin!(sync_finished);
-        // Subscribe before checking whether the sync still runs, so that its end is not missed.
+        // Subscribe before checking whether the sync still runs, so that the end of the sync is not
+        // missed.
         sync_finished.as_mut().enable();
         let Ok(mut reader) = stream.reader.try_lock() else { return };
         // The reader's own socket is registered with the runtime of the blocked thread, which would
@@ -196,6 +198,6 @@ impl LogStream {
 
     fn is_sync_slow(&self, now: Time) -> bool {
         let since = self.syncing_since_ns.load(Ordering::Relaxed);
-        since != 0 && SLOW_SYNC < now.since(Time(since))
+        since != 0 && SLOW_SYNC_THRESHOLD < now.since(Time(since))
     }
 }

@@ -26,7 +26,7 @@ use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use crate::cluster::transport::headers::{
-    FRAMES, JSON, KV_ADDRESS, PROTOCOL_NAME, PeerHeaders, RequestRefused,
+    FRAMES, JSON, KV_ADDRESS, PeerHeaders, RequestRefused, UPGRADE_PROTOCOL,
 };
 use crate::cluster::transport::json;
 use crate::cluster::transport::peers::Peers;
@@ -169,8 +169,9 @@ impl Endpoints {
             Endpoint::Message if is_json(headers) => shared.answer_json(name, body).await,
             Endpoint::Message => shared.answer_frame(name, peer_headers.from, body).await,
             Endpoint::Stream(kind) => {
-                let is_asked_for = headers.get(UPGRADE).is_some_and(|name| name == PROTOCOL_NAME);
-                let upgrade = upgrade.filter(|_| is_asked_for);
+                let wants_upgrade =
+                    headers.get(UPGRADE).is_some_and(|name| name == UPGRADE_PROTOCOL);
+                let upgrade = upgrade.filter(|_| wants_upgrade);
                 let upgrade = upgrade.ok_or_else(RequestRefused::upgrade_required)?;
                 Ok(shared.accept_stream(kind, peer_headers.sender()?, upgrade))
             }
@@ -208,7 +209,8 @@ impl PeerHeaders {
 
 impl Shared {
     /// Refuses a request whose headers show that it is not from a peer, or not for this node. The
-    /// headers are optional, because each frame names its sender too, and that is checked later.
+    /// headers are optional, because each frame names its sender too, and the frame is checked
+    /// later.
     fn check_headers(self: &Arc<Self>, headers: &PeerHeaders) -> Result<(), RequestRefused> {
         if let Some(protocol) = headers.protocol
             && protocol != PROTOCOL
@@ -234,32 +236,34 @@ impl Shared {
         from: Option<NodeId>,
         to: Option<NodeId>,
     ) -> Result<(), RequestRefused> {
-        let ours = &self.config;
+        let config = &self.config;
         if let Some(cluster) = cluster
-            && cluster != ours.cluster
+            && cluster != config.cluster
         {
-            if to.is_some_and(|to| to != ours.node_id) {
+            // The other cluster expects one of its own members at this address. Record that for
+            // `Peers::foreign_cluster`.
+            if to.is_some_and(|to| to != config.node_id) {
                 *lock(&self.foreign_cluster) = Some((cluster, Instant::now()));
             }
             let sender = from.map_or("the sender".to_owned(), |from| format!("the sender {from}"));
             return Err(RequestRefused::peer_mismatch(format!(
                 "{sender} belongs to cluster {cluster}, this node {} to cluster {}",
-                ours.node_id, ours.cluster
+                config.node_id, config.cluster
             )));
         }
         if let Some(to) = to
-            && to != ours.node_id
+            && to != config.node_id
         {
             return Err(RequestRefused::peer_mismatch(format!(
                 "the message is for node {to}, but the node at this address is {} of cluster {}",
-                ours.node_id, ours.cluster
+                config.node_id, config.cluster
             )));
         }
-        if from == Some(ours.node_id) {
+        if from == Some(config.node_id) {
             return Err(RequestRefused::peer_mismatch(format!(
                 "the sender has the same id as this node, {}: two nodes are running on copies of one \
                  data directory",
-                ours.node_id
+                config.node_id
             )));
         }
         if from.is_some_and(|from| !self.has_room_for(from)) {
@@ -283,12 +287,12 @@ impl Shared {
         let Some(sender) = sender else {
             return self.answer_frame_up_to(CONTROL_BYTES_MAX, name, body).await;
         };
-        let mut newer = sender.large_messages.subscribe();
-        sender.large_messages.send_modify(|count| *count += 1);
-        newer.mark_unchanged();
+        let mut newer_message = sender.large_message_count.subscribe();
+        sender.large_message_count.send_modify(|count| *count += 1);
+        newer_message.mark_unchanged();
         tokio::select! {
             answer = self.answer_frame_up_to(FRAME_BYTES_MAX, name, body) => answer,
-            _ = newer.changed() => {
+            _ = newer_message.changed() => {
                 Err(RequestRefused::unavailable("the sender has sent a newer message"))
             }
         }
@@ -395,7 +399,7 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// Responds with 405, or with 204 to OPTIONS. Both responses list the allowed methods.
 fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
-    let (allowed, usual) = match endpoint {
+    let (allowed, usual_method) = match endpoint {
         Endpoint::Hello => (HeaderValue::from_static("GET, HEAD, OPTIONS"), "GET"),
         Endpoint::Stream(_) => (HeaderValue::from_static("GET, OPTIONS"), "GET"),
         Endpoint::Message | Endpoint::Propose => {
@@ -405,7 +409,7 @@ fn method_not_allowed(endpoint: Endpoint, method: &Method) -> Response {
     let mut response = if *method == Method::OPTIONS {
         no_content()
     } else {
-        let detail = format!("{method} is not supported here, use {usual}");
+        let detail = format!("{method} is not supported here, use {usual_method}");
         let status = StatusCode::METHOD_NOT_ALLOWED;
         RequestRefused::other(status, "Method not allowed", detail).into_response()
     };

@@ -33,7 +33,7 @@ pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json"
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// The value of the `Upgrade` header that switches a connection from HTTP to a stream of frames.
-pub(crate) const PROTOCOL_NAME: HeaderValue = HeaderValue::from_static("kv-raft");
+pub(crate) const UPGRADE_PROTOCOL: HeaderValue = HeaderValue::from_static("kv-raft");
 
 pub(crate) fn insert_peer_headers(link: PeerLink, headers: &mut HeaderMap) {
     let mut insert = |name, text: String| {

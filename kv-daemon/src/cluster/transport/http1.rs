@@ -31,7 +31,7 @@ pub(crate) struct OpenConnection {
 
 /// Why a request to a peer failed, with a human-readable reason.
 pub(super) enum PeerError {
-    /// This node does not know the peer as a member, so it has no address for it. This is
+    /// The peer is not in this node's membership list, so the peer's address is unknown. This is
     /// temporary: a new member and the existing members may exchange messages before their logs
     /// list each other.
     NoAddress,

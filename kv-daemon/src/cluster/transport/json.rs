@@ -13,10 +13,12 @@ struct VoteRequest {
     #[serde(with = "hex_id")]
     from: NodeId,
     term: u64,
+    /// The id of the message, which the reply repeats.
     #[serde(default)]
     id: u64,
     /// The candidate's last log entry.
     last: LastEntry,
+    /// Whether the leader has asked for this election, to transfer its leadership.
     #[serde(default)]
     transfer: bool,
 }

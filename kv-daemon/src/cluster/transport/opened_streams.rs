@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::transport::config::PeersConfig;
-use crate::cluster::transport::headers::{KV_ADDRESS, PROTOCOL_NAME, insert_peer_headers};
+use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
 use crate::cluster::transport::http1::{
     OpenConnection, PeerError, drive, full_body, open_to, read_refusal,
 };
@@ -34,7 +34,7 @@ use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket,
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// If the streams break within this time after they were opened, that counts as a failed connection
 /// attempt, so the next attempt is delayed by a backoff.
-const STABLE_AFTER: Duration = Duration::from_secs(1);
+const STABLE_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The maximum total size of the queued control messages.
 const QUEUED_CONTROL_BYTES_MAX: u64 = 64 << 10;
 /// The maximum total size of the queued appends. An empty queue accepts one message of any size.
@@ -52,6 +52,7 @@ pub(super) struct OpenedStreams {
 }
 
 enum StreamEnd {
+    /// The peer has not answered on the control stream in time.
     AnswerOverdue,
     /// One of the connections broke, for this reason.
     Broken(String),
@@ -120,7 +121,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                     }
                     StreamEnd::Broken(reason) => {
                         log::debug!("the streams to {} ended: {reason}", peer.id);
-                        if opened_at.elapsed() < STABLE_AFTER {
+                        if opened_at.elapsed() < STABLE_DURATION_MIN {
                             peer.record_failure(&reason);
                         } else {
                             peer.errors.fetch_add(1, Ordering::Relaxed);
@@ -159,7 +160,7 @@ async fn upgrade(
     let mut request = Request::get(format!("/raft/{}", kind.name()))
         .header(HOST, address)
         .header(CONNECTION, "upgrade")
-        .header(UPGRADE, PROTOCOL_NAME)
+        .header(UPGRADE, UPGRADE_PROTOCOL)
         .body(full_body(Bytes::new()))
         .map_err(|error| failed(&error))?;
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
@@ -228,20 +229,21 @@ async fn exchange_messages(
 /// Returns when an answer of the peer on the control stream is overdue.
 async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
     loop {
-        let lost_at = peer.streams.control.with_outgoing(|outgoing| outgoing.lost_at());
+        let answer_deadline =
+            peer.streams.control.with_outgoing(|outgoing| outgoing.answer_deadline());
         let now = shared.now();
-        if lost_at <= now {
+        if answer_deadline <= now {
             return;
         }
-        if lost_at == Time::NEVER {
-            // No answer is outstanding, so mark the peer as reachable. A probe (a test connection,
-            // see `shared.rs`) may have marked it unreachable while these streams were being
-            // opened.
+        if answer_deadline == Time::NEVER {
+            // No answer is outstanding, so the peer is reachable. Record that again, because a
+            // probe (a test connection, see `shared.rs`) might have failed while these streams were
+            // being opened.
             peer.reachability.record_success();
         }
         // Sleep at most `answer_timeout`, so that a request sent meanwhile cannot become overdue
         // before we wake.
-        sleep(lost_at.since(now).min(shared.config.answer_timeout)).await;
+        sleep(answer_deadline.since(now).min(shared.config.answer_timeout)).await;
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) reachability: Reachability,
     /// `(address in the membership, new address)`, if the peer was found at a new address.
-    pub(super) moved: Mutex<Option<(String, String)>>,
+    pub(super) address_change: Mutex<Option<(String, String)>>,
     /// The streams that this node opens. They carry its requests and the peer's answers.
     pub(super) streams: OpenedStreams,
     /// Where this node writes its answers: for each `StreamKind`, the newest stream that the peer
@@ -32,27 +32,30 @@ pub(super) struct Peer {
     /// The newest log stream that the peer has opened.
     pub(super) log_stream: Mutex<Weak<LogStream>>,
     /// Counts how often a stuck stream to or from this peer was replaced by a new one. The
-    /// connections for snapshots and forwarded requests may then still be stuck in TCP's
-    /// retransmission backoff, so their tasks watch this counter and close a stuck connection.
+    /// connections for snapshots and forwarded requests might then be stuck too, in TCP's
+    /// retransmission backoff. Their tasks watch this counter to find out when to close such a
+    /// connection.
     pub(super) reconnects: watch::Sender<u64>,
     /// Counts the large messages that the peer has sent as single HTTP requests. A new message
     /// cancels an older message that is still being received or answered.
-    pub(super) large_messages: watch::Sender<u64>,
+    pub(super) large_message_count: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
-    pub(super) forwarded_streams: Mutex<VecDeque<AbortHandle>>,
+    pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,
     /// The next snapshot chunk to send to the peer.
     pub(super) next_chunk: NextChunk,
     /// The client requests that this node forwards to the peer, in two queues by size.
     pub(super) small_requests: Arc<ForwardQueue>,
     pub(super) large_requests: Arc<ForwardQueue>,
     /// Which [`PeerTask`]s have been started.
-    pub(super) started: [AtomicBool; 4],
+    pub(super) is_task_started: [AtomicBool; 4],
+    /// The bytes of the snapshot chunks sent. The streams count their own bytes.
     pub(super) sent_bytes: AtomicU64,
     pub(super) errors: AtomicU64,
+    /// The number of snapshot chunks dropped. The streams count their own dropped messages.
     pub(super) dropped: AtomicU64,
 }
 
-/// The tasks that send to a peer. Each starts the first time it has something to send.
+/// The tasks that send to a peer. Each task starts the first time it has something to send.
 #[derive(Clone, Copy)]
 pub(super) enum PeerTask {
     Streams,
@@ -93,17 +96,17 @@ impl Peer {
         Peer {
             id,
             reachability: Reachability::new(id.to_string(), id.0 ^ config.node_id.0),
-            moved: Mutex::default(),
+            address_change: Mutex::default(),
             streams: OpenedStreams::new(config),
             answer_writers: Mutex::default(),
             log_stream: Mutex::default(),
             reconnects: watch::Sender::new(0),
-            large_messages: watch::Sender::new(0),
-            forwarded_streams: Mutex::default(),
+            large_message_count: watch::Sender::new(0),
+            forwarded_request_readers: Mutex::default(),
             next_chunk: NextChunk::default(),
             small_requests: forward_queue("/raft/propose", config.answer_timeout),
             large_requests: forward_queue("/raft/propose-large", LARGE_ANSWER_TIMEOUT),
-            started: Default::default(),
+            is_task_started: Default::default(),
             sent_bytes: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             dropped: AtomicU64::new(0),

@@ -100,7 +100,8 @@ impl Peers {
     }
 
     /// The id of another cluster that has mistaken this node for one of its members in the last 5
-    /// seconds. Such a cluster retries about once a second.
+    /// seconds. Such a cluster retries about once a second, so this function returns its id for as
+    /// long as the mistake lasts.
     pub fn foreign_cluster(&self) -> Option<ClusterId> {
         let last = *lock(&self.shared.foreign_cluster);
         last.filter(|(_, at)| at.elapsed() < Duration::from_secs(5)).map(|(cluster, _)| cluster)
@@ -111,7 +112,7 @@ impl Peers {
     pub fn set_address(&self, id: NodeId, address: String) {
         let Some(core) = self.shared.core.get() else { return };
         if let Some(member) = core.membership().member(id) {
-            *lock(&self.shared.peer(id).moved) = Some((member.address.clone(), address));
+            *lock(&self.shared.peer(id).address_change) = Some((member.address.clone(), address));
         }
     }
 

@@ -26,7 +26,8 @@ impl PendingResponses {
     /// Registers a request and returns the receiver for its answer; `None` if too many are waiting.
     pub(super) fn register(&self, peer: NodeId, id: u64) -> Option<oneshot::Receiver<Message>> {
         let mut waiting = lock(&self.waiting);
-        // Requests that were cancelled or timed out are removed only here.
+        // Requests that were cancelled or timed out are removed now, so that they do not count
+        // towards the limit.
         waiting.retain(|_, response| !response.is_closed());
         if WAITING_MAX <= waiting.len() {
             return None;

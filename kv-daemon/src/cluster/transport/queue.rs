@@ -25,6 +25,7 @@ pub(super) struct SendQueue<T> {
 }
 
 struct State<T> {
+    /// The items, each with its size in bytes.
     queue: VecDeque<(T, usize)>,
     bytes: usize,
     reader: Option<Waker>,

@@ -17,12 +17,12 @@ use crate::cluster::transport::shared::lock;
 /// `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
-/// How many "not ready" answers in a row are tolerated before a warning is logged. A node that
-/// joins the cluster needs a moment.
-const NOT_READY_MAX: u32 = 5;
-/// How long to wait after the peer has refused this node. It must be shorter than `--form-after`: a
-/// peer that has lost its disk forms a new cluster unless it hears from its former cluster within
-/// that time.
+/// How many "not ready" answers in a row are tolerated before a warning is logged. Such answers are
+/// normal for a short time while the peer joins the cluster.
+const NOT_READY_ANSWERS_MAX: u32 = 5;
+/// How long to wait after the peer has refused this node. This delay must be shorter than
+/// `--form-after`: a peer that has lost its disk forms a new cluster unless it hears from its
+/// former cluster within `--form-after`.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
 
 /// What is known about the connections to one peer.
@@ -52,7 +52,7 @@ struct State {
     has_heard_from_peer: bool,
     is_probing: bool,
     /// The state of the random number generator for the retry jitter.
-    jitter: u64,
+    rng_state: u64,
 }
 
 #[derive(PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Reachability {
             has_connected: false,
             has_heard_from_peer: false,
             is_probing: false,
-            jitter: seed | 1,
+            rng_state: seed | 1,
         };
         Reachability { state: Mutex::new(state), retry_now: Notify::new() }
     }
@@ -150,7 +150,7 @@ impl Reachability {
     /// Records that the peer is running but does not accept messages, because it is still joining
     /// or is stopping.
     pub(super) fn record_not_ready(&self, why: &str) {
-        self.record_failed_attempt(why, NOT_READY_MAX);
+        self.record_failed_attempt(why, NOT_READY_ANSWERS_MAX);
     }
 
     /// Records a failure and schedules the retry. The first `unlogged_max` failures in a row are
@@ -197,6 +197,7 @@ impl Reachability {
     }
 
     /// Records the result of the probe that [`begin_probe`](Reachability::begin_probe) asked for.
+    /// `is_gone` means that the peer's process has ended.
     pub(super) fn end_probe(&self, is_gone: bool) {
         let mut state = lock(&self.state);
         state.is_probing = false;
@@ -228,10 +229,10 @@ impl Reachability {
 impl State {
     /// A factor between 0.75 and 1.25, so that nodes do not retry in step with each other.
     fn next_jitter(&mut self) -> f64 {
-        // xorshift64, which never becomes 0 when it starts with an odd number.
-        self.jitter ^= self.jitter << 13;
-        self.jitter ^= self.jitter >> 7;
-        self.jitter ^= self.jitter << 17;
-        0.75 + (self.jitter % 1000) as f64 / 2000.0
+        // This is xorshift64. Its state must not be 0, which is why `new` makes the seed odd.
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        0.75 + (self.rng_state % 1000) as f64 / 2000.0
     }
 }

@@ -95,8 +95,8 @@ impl Shared {
         if let Some(message) = for_stream {
             writer.queue(now, message);
         }
-        // Flush even if this answer was an HTTP response: earlier answers may be queued on the
-        // stream.
+        // Flush even if this answer was sent as an HTTP response: earlier answers may be queued on
+        // the stream.
         if flush {
             writer.flush();
         }
@@ -104,7 +104,7 @@ impl Shared {
 
     /// Starts this task for the peer unless it was started before.
     pub(super) fn ensure_task_started(self: &Arc<Self>, peer: &Arc<Peer>, task: PeerTask) {
-        if peer.started[task as usize].swap(true, Ordering::Relaxed) {
+        if peer.is_task_started[task as usize].swap(true, Ordering::Relaxed) {
             return;
         }
         let (shared, peer, threads) = (self.clone(), peer.clone(), &self.threads);
@@ -145,12 +145,12 @@ impl Shared {
     }
 
     /// Returns the peer's address, and updates the name that log lines use for the peer. `None` if
-    /// this node does not know it as a member.
+    /// the peer is not in this node's membership list.
     pub(super) fn refresh_address(&self, peer: &Peer) -> Option<String> {
         let membership = self.core.get()?.membership();
         let member = membership.member(peer.id)?;
-        let moved = lock(&peer.moved).clone();
-        let address = match moved {
+        let address_change = lock(&peer.address_change).clone();
+        let address = match address_change {
             Some((old, new)) if old == member.address => new,
             _ => member.address.clone(),
         };

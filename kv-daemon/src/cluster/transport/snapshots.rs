@@ -33,14 +33,14 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct NextChunk {
     chunk: Mutex<Option<Message>>,
-    filled: Notify,
+    chunk_stored: Notify,
 }
 
 impl NextChunk {
     /// Stores a newer chunk. Returns whether it replaced one that was not sent.
     pub(super) fn put(&self, chunk: Message) -> bool {
         let replaced = lock(&self.chunk).replace(chunk);
-        self.filled.notify_one();
+        self.chunk_stored.notify_one();
         replaced.is_some()
     }
 
@@ -49,7 +49,7 @@ impl NextChunk {
             let chunk = lock(&self.chunk).take();
             match chunk {
                 Some(chunk) => return chunk,
-                None => self.filled.notified().await,
+                None => self.chunk_stored.notified().await,
             }
         }
     }
@@ -94,12 +94,12 @@ async fn send_all(shared: &Arc<Shared>, peer: &Arc<Peer>) {
 async fn send(
     shared: &Shared,
     peer: &Peer,
-    kept: &mut Option<OpenConnection>,
+    kept_connection: &mut Option<OpenConnection>,
     chunk: &Message,
 ) -> Result<(), PeerError> {
-    let connection = match kept {
-        Some(kept) if !kept.sender.is_closed() => kept,
-        _ => kept.insert(open_to(shared, peer).await?),
+    let connection = match kept_connection {
+        Some(kept_connection) if !kept_connection.sender.is_closed() => kept_connection,
+        _ => kept_connection.insert(open_to(shared, peer).await?),
     };
     let mut frame = BytesMut::new();
     encode_frame(shared.config.cluster, chunk, &mut frame);

@@ -31,7 +31,7 @@ use kv_client::connect::configure_socket;
 use kv_client::stream::Stream;
 
 /// If more bytes than this are queued, the sending thread leaves them all to the writing task.
-/// Writing them itself would delay its next message, which may be a heartbeat.
+/// Writing that much would delay the next message of the sending thread, which may be a heartbeat.
 const DIRECT_WRITE_BYTES_MAX: u64 = 256 << 10;
 
 /// About how many bytes the writing task writes before it lets other tasks of its thread run.
@@ -74,7 +74,7 @@ struct State {
     /// Wakes the task that runs [`MessageWriter::write_to`].
     waker: Option<Waker>,
     /// When true, the writing task ends.
-    closed: bool,
+    is_closed: bool,
 }
 
 impl UpgradedStream {
@@ -132,7 +132,7 @@ impl UpgradedStream {
 
 impl MessageWriter {
     pub(super) fn new(outgoing: Outgoing) -> MessageWriter {
-        let state = State { outgoing, socket: None, generation: 0, waker: None, closed: false };
+        let state = State { outgoing, socket: None, generation: 0, waker: None, is_closed: false };
         let (sent_bytes, dropped) = (AtomicU64::new(0), AtomicU64::new(0));
         MessageWriter { state: Mutex::new(state), sent_bytes, dropped }
     }
@@ -170,11 +170,11 @@ impl MessageWriter {
     /// [`flush`](MessageWriter::flush) could not. Returns when the connection breaks or the writer
     /// is closed; messages still queued then are dropped.
     pub(super) async fn write_to(&self, socket: Box<dyn AsyncWrite + Send + Unpin>) -> io::Error {
-        let connection = self.connect(socket);
-        let _disconnect = DisconnectOnDrop { writer: self, connection };
+        let generation = self.connect(socket);
+        let _disconnect = DisconnectOnDrop { writer: self, generation };
         poll_fn(|context| {
             let mut state = lock(&self.state);
-            if state.closed || state.generation != connection {
+            if state.is_closed || state.generation != generation {
                 return Poll::Ready(io::Error::from(io::ErrorKind::ConnectionAborted));
             }
             match &mut state.waker {
@@ -200,7 +200,7 @@ impl MessageWriter {
     /// Closes the writer permanently, which makes [`write_to`](MessageWriter::write_to) return.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
-        state.closed = true;
+        state.is_closed = true;
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -265,17 +265,19 @@ impl MessageWriter {
     }
 }
 
-/// Disconnects when the writing task returns or is cancelled. A task on another runtime may end
-/// only after a newer connection has been opened; that connection is left open.
+/// Disconnects when the writing task returns or is cancelled. If the task runs on another runtime,
+/// it might end late, when a newer connection is already open. The newer connection is then left
+/// open.
 struct DisconnectOnDrop<'a> {
     writer: &'a MessageWriter,
-    connection: u64,
+    /// The value of `State::generation` while the task's connection is the current one.
+    generation: u64,
 }
 
 impl Drop for DisconnectOnDrop<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.writer.state);
-        if state.generation == self.connection {
+        if state.generation == self.generation {
             self.writer.disconnect_locked(&mut state);
         }
     }
@@ -290,7 +292,7 @@ pub(super) struct MessageReader {
 pub(super) struct MessageDecoder {
     incoming: Incoming,
     /// Why the stream has ended; `None` while it is open.
-    ended: Option<String>,
+    end_reason: Option<String>,
 }
 
 impl MessageReader {
@@ -298,7 +300,7 @@ impl MessageReader {
         socket: Box<dyn AsyncRead + Send + Unpin>,
         incoming: Incoming,
     ) -> MessageReader {
-        MessageReader { socket, decoder: MessageDecoder { incoming, ended: None } }
+        MessageReader { socket, decoder: MessageDecoder { incoming, end_reason: None } }
     }
 
     /// Waits for messages, and returns all that have arrived together. Cancel-safe: no message is
@@ -326,13 +328,13 @@ impl MessageDecoder {
         socket: &mut (impl AsyncRead + Unpin),
     ) -> Result<Vec<Message>, String> {
         loop {
-            if let Some(reason) = &self.ended {
+            if let Some(reason) = &self.end_reason {
                 return Err(reason.clone());
             }
             match socket.read_buf(self.incoming.buffer()).await {
-                Ok(0) => self.ended = Some("the connection was closed".to_owned()),
+                Ok(0) => self.end_reason = Some("the connection was closed".to_owned()),
                 Ok(_) => {}
-                Err(error) => self.ended = Some(format!("the connection broke: {error}")),
+                Err(error) => self.end_reason = Some(format!("the connection broke: {error}")),
             }
             let messages = self.take_messages();
             if !messages.is_empty() {
@@ -351,7 +353,7 @@ impl MessageDecoder {
                 Err(fault) => {
                     let link = self.incoming.link();
                     warn!("received a malformed message ({link}), closing the stream: {fault}");
-                    self.ended = Some("the peer sent a malformed message".to_owned());
+                    self.end_reason = Some("the peer sent a malformed message".to_owned());
                     return messages;
                 }
             }

@@ -1,5 +1,5 @@
 //! One call of an etcd API method: receives its requests and sends its responses, over gRPC or as
-//! JSON. Each message counts towards the memory of the connection until it is sent.
+//! JSON. Each message counts towards the memory limit of the connection until it is sent.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use kv_proto::status::{Code, Status};
 /// Above this size, responses and unary requests are encoded and decoded on a background thread.
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// Up to this size, the response of a unary call needs no memory reservation. So even if memory is
-/// short, a client learns that a plain write was applied.
+/// short, a client still gets the short response which says that its write was applied.
 const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 /// The memory overhead of a message in the queues of its connection, in addition to its bytes.
 const QUEUE_OVERHEAD_BYTES: usize = 512;
@@ -33,6 +33,7 @@ pub trait Transport: Send {
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
 }
 
+/// A call in progress, as its handler sees it.
 pub struct Call<'a> {
     pub context: Arc<Context>,
     pub transport: &'a mut dyn Transport,
@@ -47,9 +48,9 @@ impl<'a> Call<'a> {
         // timeout. So report a timeout, unless the client asked for "no leader" errors with the
         // `hasleader` header.
         if context.method.is_stream && result == Err(Status::NO_LEADER) {
-            result = context.check().and(Err(Status::TIMED_OUT));
+            result = context.check_can_continue().and(Err(Status::TIMED_OUT));
         }
-        context.record(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
+        context.record_end(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
         result
     }
 
@@ -67,7 +68,7 @@ impl<'a> Call<'a> {
         Box::pin(async move {
             let request = transport.receive().await?;
             let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
-            context.check()?;
+            context.check_can_continue()?;
             let _inflight = context.shared.etcd_calls.begin();
             let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
             let request =
@@ -85,17 +86,17 @@ impl<'a> Call<'a> {
     /// The next request of a stream. Nothing is lost if the future is dropped.
     pub async fn receive<Q: Message>(&mut self) -> Result<Option<Q>, Status> {
         let request = self.transport.receive().await?;
-        self.context.check()?;
+        self.context.check_can_continue()?;
         request.map(|it| self.context.encoding.decode(it)).transpose()
     }
 
     /// Sends a response of a stream, as soon as there is memory for it.
     pub async fn send(&mut self, response: impl Message) -> Result<(), Status> {
-        let (bytes, begin) = (memory_for(self.context.encoding, &response), Instant::now());
+        let (bytes, started_at) = (memory_for(self.context.encoding, &response), Instant::now());
         loop {
             match self.context.reserve(bytes) {
                 Ok(reservation) => return self.send_with(response, Arc::new(reservation)).await,
-                Err(status) if self.context.shared.limits.write_timeout < begin.elapsed() => {
+                Err(status) if self.context.shared.limits.write_timeout < started_at.elapsed() => {
                     return Err(status);
                 }
                 Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
@@ -127,14 +128,14 @@ async fn encode(
 ) -> Bytes {
     let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
     let encoded = async move { encoding.encode(&message) };
-    // Encode at once, without waiting for the connection's limit on slow calls: the message takes
-    // more memory before encoding than after.
+    // Do not wait for one of the connection's `slow_calls` permits. Encoding frees memory, because
+    // the encoded message is smaller than the original.
     let bytes = if is_long { context.shared.in_background(encoded).await } else { encoded.await };
     with_reservation(bytes.into(), reservation)
 }
 
-/// The error for a response that does not fit in memory. On `Unavailable`, etcd clients retry reads
-/// but not writes.
+/// The error for a response that does not fit in memory. The code is `Unavailable`, after which
+/// etcd clients retry a read but not a write, so no write is applied twice.
 fn no_memory_for_answer() -> Status {
     let why = "the request was executed, but too many large responses are still unread; request \
         less data at a time";

@@ -26,7 +26,7 @@ use kv_service::store::command::routing_key;
 pub const TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A call with the `hasleader` header ends after this time without a leader, as in etcd.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -68,7 +68,7 @@ pub struct Context {
     pub allowance: Arc<Allowance>,
     /// The token, as the client has sent it.
     pub authorization: Option<HeaderValue>,
-    /// The client's permissions; `None` if it may do everything.
+    /// The client's permissions; `None` if the client is not restricted.
     access: Option<Arc<Access>>,
     caller: Caller,
     /// Whether the client wants the call to end if this node has no leader.
@@ -101,7 +101,7 @@ impl Context {
             caller,
             needs_leader,
         };
-        context.authorize().inspect_err(|status| context.record(status.code))?;
+        context.authorize().inspect_err(|status| context.record_end(status.code))?;
         Ok(Arc::new(context))
     }
 
@@ -114,7 +114,7 @@ impl Context {
 
     /// Records the end of the call in the metrics, and in the audit log if the method needs the
     /// admin role.
-    pub fn record(&self, code: Code) {
+    pub fn record_end(&self, code: Code) {
         let Method { name, role, .. } = self.method;
         self.shared.etcd_calls.record(name, code);
         if *role == Some(Role::Admin) {
@@ -122,9 +122,9 @@ impl Context {
         }
     }
 
-    /// Checks that the call may continue. Fails if its token was revoked, the node is stopping, or
-    /// the call needs a leader and there is none.
-    pub fn check(&self) -> Result<(), Status> {
+    /// Checks that the call can continue. Fails if the client's token was revoked, the node is
+    /// stopping, or the call needs a leader and there is none.
+    pub fn check_can_continue(&self) -> Result<(), Status> {
         self.shared.check_token(self.access.as_deref())?;
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
@@ -135,21 +135,23 @@ impl Context {
         Ok(())
     }
 
-    /// Whether this node has had no leader for `LEADERLESS_MAX`, which is longer than an election
-    /// takes.
+    /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
+    /// election takes.
     fn is_leaderless_too_long(&self) -> bool {
         let Some(serving) = self.shared.node.serving() else { return true };
         let (status, now) = (serving.handle.status(), serving.handle.now());
         status.leader().is_none()
-            && LEADERLESS_MAX
+            && NO_LEADER_TIMEOUT
                 < now.since(serving.refresh_last_contact(&status).unwrap_or_default().min(now))
     }
 
+    /// The parts of the node that exist once the Raft node has started. Fails if the node is not
+    /// serving.
     pub fn serving(&self) -> Result<&Serving, Status> {
         self.shared.node.require_serving().map_err(from_reason)
     }
 
-    /// Serves a request, if the client may send it.
+    /// Serves a request, if the client is allowed to send it.
     pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
         if let Some(access) = &self.access {
             access.check(&request)?;
@@ -163,25 +165,28 @@ impl Context {
     }
 
     /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling
-    /// handler must check which keys the client may see.
+    /// handler must check which keys the client is allowed to see.
     pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
         self.shared.view(Instant::now() + TIMEOUT, level).await.map_err(from_failure)
     }
 
-    /// Fails if the client may not use `range`, or if the range may contain keys of several
-    /// clusters.
+    /// Fails if the client is not allowed to use `range`, or if the range might contain keys of
+    /// several clusters.
     pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Status> {
         if let Some(access) = &self.access {
             access.check_range(range)?;
         }
         let ownership = self.shared.node.serving().and_then(|it| it.store.ownership());
         let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
-        if ownership.as_ref().is_some_and(|it| it.is_shared()) && routing_key(range).is_none() {
+        if ownership.as_ref().is_some_and(|it| it.has_other_clusters())
+            && routing_key(range).is_none()
+        {
             return Err(several_clusters(clusters.iter().map(|it| &it.id)));
         }
         Ok(())
     }
 
+    /// Reserves memory within the limits of this connection.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
         self.allowance.reserve(bytes).ok_or_else(|| self.no_memory())
     }
@@ -199,7 +204,7 @@ impl Context {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let _turn = self.allowance.slow_calls.acquire().await;
+        let _permit = self.allowance.slow_calls.acquire().await;
         self.shared.in_background(work).await
     }
 

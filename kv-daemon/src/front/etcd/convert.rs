@@ -12,6 +12,7 @@ use kv_service::request::{KEY_BYTES_MAX, ListShape, Listed, Record};
 use kv_service::store::command::Keys;
 use kv_service::store::query::{Query, SortBy};
 
+/// Checks that the length of `key` is valid, and returns the key.
 pub fn key(key: &Bytes) -> Result<Bytes, Status> {
     match key.len() {
         0 => Err(Status::EMPTY_KEY),
@@ -33,6 +34,7 @@ pub fn keys(start: &Bytes, end: &Bytes) -> Result<Keys, Status> {
     Ok(Keys::Range(KeyRange { start: cut(start), end }))
 }
 
+/// Like [`keys`], but a single key becomes a range that contains only that key.
 pub fn range(start: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     Ok(match keys(start, end)? {
         Keys::One(key) => KeyRange::of_key(&key),
@@ -65,11 +67,12 @@ pub fn query(request: &RangeRequest) -> Result<Query, Status> {
     })
 }
 
-/// In a request, a number below 1 means "not set".
+/// Returns `None` for a number below 1, which in a request means "not set".
 pub fn positive(number: i64) -> Option<u64> {
     (0 < number).then_some(number as u64)
 }
 
+/// Converts the bounds of a filter on revisions. A bound of 0 means "no bound".
 fn revisions(min: i64, max: i64) -> RangeInclusive<u64> {
     let max = if max == 0 { u64::MAX } else { positive(max).unwrap_or(0) };
     positive(min).unwrap_or(0)..=max

@@ -25,7 +25,7 @@ pub fn from_reason(reason: Reason) -> Status {
         | Reason::TooStale { .. }
         | Reason::Forming
         | Reason::Restoring => Status::NO_LEADER,
-        Reason::ShuttingDown | Reason::Removed { .. } | Reason::ExpectedElsewhere { .. } => {
+        Reason::ShuttingDown | Reason::Removed { .. } | Reason::MemberOfOtherCluster { .. } => {
             Status::STOPPED
         }
         Reason::Deadline => Status::TIMED_OUT,
@@ -54,20 +54,23 @@ pub fn from_reason(reason: Reason) -> Status {
         Reason::Moving | Reason::MapBehind { .. } => {
             Status::new(Code::Unavailable, "the shard map is changing; try again in a moment")
         }
-        // This API sends no idempotency keys and no shard maps.
-        Reason::RetryKeyReused | Reason::TooManyAnswers | Reason::MapRefused { .. } => internal(),
+        // These cannot happen, because this API sends no idempotency keys and no shard maps.
+        Reason::RetryKeyReused | Reason::TooManyRetryKeys | Reason::MapRefused { .. } => {
+            unexpected_answer()
+        }
     }
 }
 
+/// The error for a request whose keys belong to several clusters, which are listed in `names`.
 pub fn several_clusters<'a>(names: impl Iterator<Item = &'a MemberId>) -> Status {
     let names = names.map(MemberId::as_str).collect::<Vec<_>>().join(", ");
     let why = format!("the keys span the clusters {names}; give them a prefix with a {{tag}}");
     Status::new(Code::FailedPrecondition, why)
 }
 
-/// The error for an answer whose type does not match the request. Not a panic, because another node
-/// may have sent the answer.
-pub fn internal() -> Status {
+/// The error for an answer whose type does not match the request. This node does not panic in that
+/// case, because the answer might come from another node.
+pub fn unexpected_answer() -> Status {
     Status::new(Code::Internal, "this is a bug in raft-kv; report it")
 }
 
@@ -103,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_may_have_been_applied_has_timed_out() {
+    fn a_write_that_may_have_been_applied_is_reported_as_timed_out() {
         for reason in [Reason::ShuttingDown, Reason::LeaderLost, Reason::NoSpace] {
             let text = |outcome| from_failure(Failure { reason: reason.clone(), outcome }).message;
             assert!(text(Some(Outcome::Unknown)).contains("timed out"));

@@ -36,9 +36,10 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
         .and(warp::path::full())
         .and(warp::header::headers_cloned())
         .and(warp::body::stream())
-        .then(|shared, caller, verb, path: FullPath, headers, body| async move {
+        .then(|shared, caller, http_method, path: FullPath, headers, body| async move {
             let body = pin!(TryStreamExt::map_ok(body, into_bytes));
-            let answered = answer(shared, caller, (verb, path.as_str()), &headers, body).await;
+            let answered =
+                answer(shared, caller, (http_method, path.as_str()), &headers, body).await;
             let mut response = answered.unwrap_or_else(error_response);
             response
                 .headers_mut()
@@ -51,12 +52,12 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
 async fn answer(
     shared: Arc<Shared>,
     caller: Caller,
-    (verb, path): (http::Method, &str),
+    (http_method, path): (http::Method, &str),
     headers: &HeaderMap,
     body: Pin<&mut BodyStream<'_>>,
 ) -> Result<Response, Status> {
     let method = Method::from_json_path(path)?;
-    if verb != http::Method::POST {
+    if http_method != http::Method::POST {
         return Err(Status::new(Code::Unimplemented, "send this request with POST"));
     }
     let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };

@@ -42,8 +42,9 @@ pub fn handler(shared: Arc<Shared>) -> ConnectionHandler {
             if !is_stream {
                 return call.boxed();
             }
-            // A streaming call can stay busy for a long time. It gets its own task, so that it does
-            // not use up the cooperative scheduling budget of the connection's task.
+            // A streaming call can stay busy for a long time. Such a call gets its own task.
+            // Otherwise it would use up tokio's cooperative scheduling budget for the connection's
+            // task.
             async move { spawn_on(&Handle::current(), call).await }.boxed()
         })
     })
@@ -73,7 +74,7 @@ async fn serve(
         let _call_memory = context.reserve(CALL_BYTES)?;
         // Some clients send their first request only after they have received the response headers.
         if method.is_stream {
-            context.check()?;
+            context.check_can_continue()?;
             responses.body()?;
         }
         let mut stream = GrpcStream {
@@ -104,9 +105,9 @@ struct GrpcStream<'a> {
 
 impl GrpcStream<'_> {
     /// Appends the next chunk of data to the buffer. Returns false at the end of the stream.
-    async fn fill(&mut self) -> Result<bool, Status> {
-        let piece = match self.requests.data().now_or_never() {
-            Some(piece) => piece,
+    async fn read_chunk(&mut self) -> Result<bool, Status> {
+        let chunk = match self.requests.data().now_or_never() {
+            Some(chunk) => chunk,
             // A streaming call may pause indefinitely between two requests.
             None if self.buffer.is_empty() && self.context.method.is_stream => {
                 // Releasing memory cannot fail.
@@ -114,21 +115,21 @@ impl GrpcStream<'_> {
                 self.requests.data().await
             }
             None => {
-                let pause = self.context.shared.limits.body_timeout;
+                let pause_timeout = self.context.shared.limits.body_timeout;
                 let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
-                let end = (Instant::now() + pause)
-                    .min(waiting_since + time_allowed(self.buffer.len() as u64, pause));
+                let end = (Instant::now() + pause_timeout)
+                    .min(waiting_since + time_allowed(self.buffer.len() as u64, pause_timeout));
                 timeout_at(end.into(), self.requests.data())
                     .await
                     .map_err(|_| BodyFault::TooSlow)?
             }
         };
-        let Some(piece) = piece.transpose().map_err(|_| canceled())? else { return Ok(false) };
-        if !self.request_memory.resize(self.buffer.len() + piece.len()) {
+        let Some(chunk) = chunk.transpose().map_err(|_| canceled())? else { return Ok(false) };
+        if !self.request_memory.resize(self.buffer.len() + chunk.len()) {
             return Err(self.context.no_memory());
         }
-        self.buffer.extend_from_slice(&piece);
-        self.requests.flow_control().release_capacity(piece.len()).map_err(|_| canceled())?;
+        self.buffer.extend_from_slice(&chunk);
+        self.requests.flow_control().release_capacity(chunk.len()).map_err(|_| canceled())?;
         Ok(true)
     }
 }
@@ -147,7 +148,7 @@ impl Transport for GrpcStream<'_> {
                     }
                     return Ok(Some(request));
                 }
-                if !self.fill().await? {
+                if !self.read_chunk().await? {
                     return if self.buffer.is_empty() {
                         Ok(None)
                     } else {
@@ -196,12 +197,12 @@ impl Responses {
     }
 
     /// Sends `rest` in chunks, as fast as the client's flow-control window allows.
-    async fn send(&mut self, mut rest: Bytes, pause_max: Duration) -> Result<(), Status> {
+    async fn send(&mut self, mut rest: Bytes, pause_timeout: Duration) -> Result<(), Status> {
         let body = self.body()?;
         while !rest.is_empty() {
             body.reserve_capacity(rest.len());
             while body.capacity() == 0 {
-                match timeout(pause_max, poll_fn(|cx| body.poll_capacity(cx))).await {
+                match timeout(pause_timeout, poll_fn(|cx| body.poll_capacity(cx))).await {
                     Ok(Some(Ok(_))) => {}
                     Ok(_) => return Err(canceled()),
                     Err(_) => {
@@ -209,8 +210,8 @@ impl Responses {
                     }
                 }
             }
-            let piece = rest.split_to(body.capacity().min(rest.len()));
-            body.send_data(piece, false).map_err(|_| canceled())?;
+            let chunk = rest.split_to(body.capacity().min(rest.len()));
+            body.send_data(chunk, false).map_err(|_| canceled())?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::context::Context;
-use super::errors::{from_reason, internal};
+use super::errors::{from_reason, unexpected_answer};
 use super::{convert, transaction};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -29,7 +29,7 @@ pub async fn range(context: Arc<Context>, request: RangeRequest) -> Result<Range
     }
     let get = Request::Get { key: convert::key(&request.key)?, revision: None, level };
     let Answer::Got { record, revision } = context.serve_request(get).await? else {
-        return Err(internal());
+        return Err(unexpected_answer());
     };
     Ok(convert::get_response(context.header_at(revision), request.key, record))
 }
@@ -42,20 +42,22 @@ async fn query(
     level: ReadLevel,
 ) -> Result<RangeResponse, Status> {
     let query = convert::query(&request)?;
-    // Wait until the store is fresh enough, but discard the view. Holding the view while this call
-    // waits for a background thread would keep overwritten values in memory.
+    // `context.view` waits until the store is as fresh as `level` requires. Its result is dropped,
+    // and `read` takes a new view. A view that is held during the wait for a background thread
+    // would keep overwritten values in memory.
     context.view(level).await?;
-    let (store, call) = (context.serving()?.store.clone(), Arc::clone(&context));
+    let (store, task_context) = (context.serving()?.store.clone(), Arc::clone(&context));
     let read = async move {
         let store = store.view();
         // Check access only now, because tokens and the shard map may have changed during the wait.
-        call.check()?;
-        call.check_range_access(&query.range)?;
+        task_context.check_can_continue()?;
+        task_context.check_range_access(&query.range)?;
+        // A range has a routing key if all its keys hash to one slot. That key selects the cluster.
         let is_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
         if routing_key(&query.range).is_some_and(is_elsewhere) {
             return Ok::<_, Status>(None);
         }
-        let header = call.header_at(store.revision());
+        let header = task_context.header_at(store.revision());
         let listed = store.query(&query, RESPONSE_BYTES_MAX);
         Ok(Some(listed.map(|listed| convert::range_response(header, listed))))
     };
@@ -70,7 +72,7 @@ async fn query(
         // the owner.
         None => match execute(context, Op::RequestRange(request)).await? {
             (header, Response::ResponseRange(response)) => Ok(RangeResponse { header, ..response }),
-            _ => Err(internal()),
+            _ => Err(unexpected_answer()),
         },
     }
 }
@@ -79,13 +81,13 @@ pub async fn put(context: Arc<Context>, request: PutRequest) -> Result<PutRespon
     if request.lease != 0 || request.prev_kv || request.ignore_value || request.ignore_lease {
         return match Box::pin(execute(context, Op::RequestPut(request))).await? {
             (header, Response::ResponsePut(response)) => Ok(PutResponse { header, ..response }),
-            _ => Err(internal()),
+            _ => Err(unexpected_answer()),
         };
     }
     let (key, value) = (convert::key(&request.key)?, request.value);
     let put = Request::Put { key, value, condition: Condition::default() };
     let Answer::Put { revision, .. } = context.serve_request(put).await? else {
-        return Err(internal());
+        return Err(unexpected_answer());
     };
     Ok(PutResponse { header: context.header_at(revision), prev_kv: None })
 }
@@ -98,17 +100,23 @@ pub async fn delete_range(
         (header, Response::ResponseDeleteRange(response)) => {
             Ok(DeleteRangeResponse { header, ..response })
         }
-        _ => Err(internal()),
+        _ => Err(unexpected_answer()),
     }
 }
 
+/// Executes one operation as a transaction. Returns the transaction's header and the operation's
+/// response.
 async fn execute(
     context: Arc<Context>,
     operation: Op,
 ) -> Result<(Option<ResponseHeader>, Response), Status> {
     let success = vec![RequestOp { request: Some(operation) }];
-    let mut all = transaction::txn(context, TxnRequest { success, ..Default::default() }).await?;
-    Ok((all.header, all.responses.pop().and_then(|it| it.response).ok_or_else(internal)?))
+    let mut result =
+        transaction::txn(context, TxnRequest { success, ..Default::default() }).await?;
+    Ok((
+        result.header,
+        result.responses.pop().and_then(|it| it.response).ok_or_else(unexpected_answer)?,
+    ))
 }
 
 pub async fn compact(
@@ -127,8 +135,8 @@ pub async fn compact(
     let oldest_before = oldest;
     while oldest < revision {
         oldest = match context.serve_request(Request::Compact { revision }).await {
-            Ok(Answer::Compacted { oldest: now }) if oldest < now => now,
-            Ok(_) => return Err(internal()),
+            Ok(Answer::Compacted { oldest: new_oldest }) if oldest < new_oldest => new_oldest,
+            Ok(_) => return Err(unexpected_answer()),
             // A long history is compacted in steps. If a step has already succeeded, report a
             // timeout, because other errors would tell the client that nothing was applied.
             Err(_) if oldest_before < oldest => return Err(Status::TIMED_OUT),

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::call::Call;
 use super::context::Context;
-use super::errors::internal;
+use super::errors::unexpected_answer;
 use kv_proto::status::Status;
 use kv_proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -37,7 +37,7 @@ pub async fn grant(
         return Err(Status::TTL_TOO_LARGE);
     }
     let answer = run_action(&context, LeaseAction::Grant { id: request.id as u64, ttl_ms }).await?;
-    let Answer::LeaseGranted { id, ttl_ms } = answer else { return Err(internal()) };
+    let Answer::LeaseGranted { id, ttl_ms } = answer else { return Err(unexpected_answer()) };
     Ok(LeaseGrantResponse { header: context.header(), id: id as i64, ttl: seconds(ttl_ms) })
 }
 
@@ -46,13 +46,13 @@ pub async fn revoke(
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
     let answer = run_action(&context, LeaseAction::Revoke { id: request.id as u64 }).await?;
-    let Answer::LeaseRevoked { revision, .. } = answer else { return Err(internal()) };
+    let Answer::LeaseRevoked { revision, .. } = answer else { return Err(unexpected_answer()) };
     Ok(LeaseRevokeResponse { header: context.header_at(revision) })
 }
 
 pub async fn keep_alive(mut call: Call<'_>) -> Result<(), Status> {
     loop {
-        call.context.check()?;
+        call.context.check_can_continue()?;
         let Ok(first) = timeout(CHECK_INTERVAL, call.receive()).await else { continue };
         let Some(first) = first? else { return Ok(()) };
         let (mut requests, mut memory) = (vec![first], Vec::new());
@@ -91,6 +91,7 @@ pub async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
     // Other clients may have attached keys to this lease. Show only the keys this client may read.
+    // `request.keys` says whether the client has asked for the keys at all.
     keys.retain(|key| request.keys && context.check_range_access(&KeyRange::of_key(key)).is_ok());
     let (ttl, granted_ttl) = (seconds(left_ms.unwrap_or(ttl_ms)), seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
@@ -104,7 +105,7 @@ pub async fn list(
     loop {
         let after = leases.last().map_or(0, |last| last.id as u64);
         let Answer::Leases(ids) = run_action(&context, LeaseAction::List { after }).await? else {
-            return Err(internal());
+            return Err(unexpected_answer());
         };
         leases.extend(ids.iter().map(|id| LeaseStatus { id: *id as i64 }));
         if ids.len() < LIST_ITEMS_MAX as usize {
@@ -118,7 +119,7 @@ pub async fn list(
 async fn info(context: &Context, action: LeaseAction) -> Result<Option<LeaseInfo>, Status> {
     match run_action(context, action).await {
         Ok(Answer::Lease(info)) => Ok(Some(info)),
-        Ok(_) => Err(internal()),
+        Ok(_) => Err(unexpected_answer()),
         Err(status) if status == Status::LEASE_NOT_FOUND => Ok(None),
         Err(status) => Err(status),
     }

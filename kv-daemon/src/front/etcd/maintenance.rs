@@ -46,7 +46,7 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
     })
 }
 
-/// The only alarm is a full store or disk. The node raises and clears it automatically.
+/// The only alarm is a full store or disk. The node raises and clears this alarm automatically.
 pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let member_id = context.shared.node.me.node_id.0;
     let alarms = match (request.action(), is_full(&context)?) {
@@ -66,7 +66,8 @@ fn is_full(context: &Context) -> Result<bool, Status> {
     let quota = &context.shared.node.quota;
     // The store counts as full when less than 1 % of the quota is left. A write that would exceed
     // the quota is refused, so the quota is rarely reached exactly.
-    Ok(quota.may_exceed(quota.bytes_max / 100) || !context.serving()?.handle.status().disk_has_room)
+    Ok(quota.may_be_reached_by(quota.bytes_max / 100)
+        || !context.serving()?.handle.status().disk_has_room)
 }
 
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
@@ -117,7 +118,8 @@ async fn checksum(store: Store, revision: u64) -> Result<u32, Status> {
     }
 }
 
-/// Sends the same file as `GET /backup`.
+/// Sends a backup of the store, which etcd calls a snapshot. It is the same file as `GET /backup`
+/// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let backup = call.context.shared.backup(Instant::now() + TIMEOUT).await;
     let (revision, pieces) = backup.map_err(from_failure)?;
@@ -130,7 +132,7 @@ pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Takes a snapshot, after which old log files are deleted.
+/// Takes a Raft snapshot, after which old log files are deleted.
 pub async fn defragment(
     context: Arc<Context>,
     _: DefragmentRequest,

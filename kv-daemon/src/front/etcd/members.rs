@@ -10,7 +10,7 @@ use warp::http::header::AUTHORIZATION;
 use warp::http::{Method, StatusCode};
 
 use super::context::{Context, TIMEOUT};
-use crate::cluster::discovery::{self, AskError};
+use crate::cluster::discovery::{self, SendError};
 use crate::node::FORWARD_GRACE;
 use kv_client::ServerUrl;
 use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
@@ -37,8 +37,11 @@ pub async fn add(
     context: Arc<Context>,
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
-    let body =
-        AddRequest { address: address(&request.peer_ur_ls)?, id: None, voter: !request.is_learner };
+    let body = AddRequest {
+        address: address_from_urls(&request.peer_ur_ls)?,
+        id: None,
+        voter: !request.is_learner,
+    };
     let added =
         send_to_leader(&context, Method::POST, "/cluster/nodes?", Some(json!(body))).await?;
     let (id, members) = (added["node_id"].as_str().and_then(hex_id::parse), members(&context));
@@ -60,7 +63,8 @@ pub async fn update(
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
     let target = format!("/cluster/nodes/{:016x}?", request.id);
-    let body = UpdateRequest { address: Some(address(&request.peer_ur_ls)?), voter: None };
+    let body =
+        UpdateRequest { address: Some(address_from_urls(&request.peer_ur_ls)?), voter: None };
     send_to_leader(&context, Method::PATCH, &target, Some(json!(body))).await?;
     Ok(MemberUpdateResponse { header: context.header(), members: members(&context) })
 }
@@ -100,13 +104,13 @@ fn members(context: &Context) -> Vec<Member> {
 
 /// Converts a member's URLs to `host:port`. There must be exactly one URL, because a node has only
 /// one address.
-fn address(urls: &[String]) -> Result<String, Status> {
+fn address_from_urls(urls: &[String]) -> Result<String, Status> {
     let [url] = urls else { return Err(Status::INVALID_URLS) };
     Ok(url.parse::<ServerUrl>().map_err(|_| Status::INVALID_URLS)?.authority().to_owned())
 }
 
 /// Sends a request to the leader, and returns its answer. `target` must end in `?` or `&`, because
-/// a query parameter is appended.
+/// this function appends the query parameter `timeout`.
 async fn send_to_leader(
     context: &Context,
     method: Method,
@@ -114,7 +118,7 @@ async fn send_to_leader(
     body: Option<Value>,
 ) -> Result<Value, Status> {
     // Limit concurrent changes, because each change opens a connection.
-    let _turn = context.allowance.slow_calls.acquire().await;
+    let _permit = context.allowance.slow_calls.acquire().await;
     let status = context.serving()?.handle.status();
     let leader = status.leader().and_then(|id| status.core.membership.member(id));
     let (address, tls) =
@@ -133,13 +137,13 @@ async fn send_to_leader(
         TIMEOUT + FORWARD_GRACE,
     );
     let answer = answer.await.map_err(|error| match error {
-        AskError::NothingSent(_) => Status::NO_LEADER,
-        AskError::NoAnswer(_) => Status::TIMED_OUT,
+        SendError::NothingSent(_) => Status::NO_LEADER,
+        SendError::NoAnswer(_) => Status::TIMED_OUT,
     })?;
     let json: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let detail = json["detail"]
         .as_str()
-        .unwrap_or("the leader refuses nodes without --peer-cert")
+        .unwrap_or("the leader gave no reason; check that this node has --peer-cert")
         .to_owned();
     match answer.status {
         // The removal is still in progress. Reporting success could make the operator stop the

@@ -108,6 +108,7 @@ impl Method {
     pub fn from_json_path(path: &str) -> Result<&'static Method, Status> {
         let versions = ["/v3/", "/v3beta/", "/v3alpha/"];
         let path = versions.iter().find_map(|it| path.strip_prefix(it)).unwrap_or_default();
+        // A path that begins with `kv/lease/` is an alias of the same path without `kv/`.
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
         METHODS.iter().find(|it| it.path == path).ok_or_else(|| unknown(Code::NotFound))
     }
@@ -145,20 +146,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_methods_are_those_of_the_description() {
-        let (mut service, mut described) = ("", BTreeSet::new());
+    fn the_table_has_the_same_methods_as_etcd_proto() {
+        let (mut service, mut proto_methods) = ("", BTreeSet::new());
         for line in include_str!("../../../proto/etcd.proto").lines() {
             match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
                 ["service", name, ..] => service = name,
                 ["rpc", name, ..] => {
-                    described
+                    proto_methods
                         .insert((format!("{service}/{name}"), line.contains("returns (stream")));
                 }
                 _ => {}
             }
         }
         assert_eq!(
-            described,
+            proto_methods,
             METHODS.iter().map(|it| (it.name.to_owned(), it.is_stream)).collect()
         );
     }

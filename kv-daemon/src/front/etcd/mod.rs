@@ -4,8 +4,8 @@
 //! ```text
 //! grpc, gateway    turn an HTTP/2 stream or a JSON request into a call
 //! methods          finds the handler of the call
-//! call             receives its requests and sends its responses
-//! context          checks the token; gives a handler the node, and the memory of the connection
+//! call             receives the requests of the call and sends the responses
+//! context          checks the client's token, and lets a handler use the node and reserve memory
 //! keys, transaction, watch, leases, members, maintenance    the handlers
 //! convert          converts keys, ranges and records
 //! errors           gives each failure the code and the text that etcd has for it

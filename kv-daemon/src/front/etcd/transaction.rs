@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::call::SHORT_MESSAGE_BYTES_MAX;
 use super::context::Context;
 use super::convert;
-use super::errors::internal;
+use super::errors::unexpected_answer;
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -39,6 +39,7 @@ enum Layout {
     Transaction(Branches),
 }
 
+/// The layouts of the operations in the two branches of a transaction.
 struct Branches {
     then: Vec<Layout>,
     otherwise: Vec<Layout>,
@@ -48,26 +49,28 @@ pub async fn txn(context: Arc<Context>, request: TxnRequest) -> Result<TxnRespon
     let bytes = OPERATION_BYTES * count_operations(&request);
     let _memory = context.reserve(bytes)?;
     let is_long = SHORT_MESSAGE_BYTES_MAX < bytes;
-    let this = Arc::clone(&context);
+    let task_context = Arc::clone(&context);
     let translated = context.in_background_if(is_long, async move {
         let (command, branches) = translate(request, 1)?;
-        command.key_ranges().iter().try_for_each(|range| this.check_range_access(range))?;
+        command.key_ranges().iter().try_for_each(|range| task_context.check_range_access(range))?;
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translated.await?;
-    // A read-only transaction would run on the calling thread, so move it to the background.
-    let (this, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
+    // A read-only transaction is executed by the thread that submits it. Run it in the background,
+    // so that it does not block the other connections of this thread.
+    let (task_context, is_slow) = (Arc::clone(&context), is_long || !request.is_write());
     let executed = context.in_background_if(is_slow, async move {
-        let Answer::Transaction(result) = this.serve_request(request).await? else {
-            return Err(internal());
+        let Answer::Transaction(result) = task_context.serve_request(request).await? else {
+            return Err(unexpected_answer());
         };
         let has_changes = result.operations.iter().any(is_change);
         let mut results = Results {
             rest: result.operations.into_iter(),
+            // Start with the revision that the store had before the transaction.
             revision: result.revision.saturating_sub(has_changes.into()),
-            last_revision: result.revision,
+            final_revision: result.revision,
         };
-        results.transaction(branches, result.succeeded, this.header_at(result.revision))
+        results.transaction(branches, result.succeeded, task_context.header_at(result.revision))
     });
     executed.await
 }
@@ -84,17 +87,17 @@ fn translate(request: TxnRequest, depth: usize) -> Result<(Command, Branches), S
     if DEPTH_MAX < depth {
         return Err(Status::invalid(format!("transactions nest at most {DEPTH_MAX} levels deep")));
     }
-    let compares = request.compare.into_iter().map(compare).collect::<Result<_, _>>()?;
+    let compares = request.compare.into_iter().map(translate_compare).collect::<Result<_, _>>()?;
     let mut command = Command { compares, ..Command::default() };
     let branch = |list: Vec<RequestOp>, out: &mut Vec<Operation>| {
-        list.into_iter().map(|it| operation(it, depth, out)).collect::<Result<_, _>>()
+        list.into_iter().map(|it| translate_operation(it, depth, out)).collect::<Result<_, _>>()
     };
     let then = branch(request.success, &mut command.then)?;
     let otherwise = branch(request.failure, &mut command.otherwise)?;
     Ok((command, Branches { then, otherwise }))
 }
 
-fn operation(
+fn translate_operation(
     operation: RequestOp,
     depth: usize,
     out: &mut Vec<Operation>,
@@ -109,7 +112,7 @@ fn operation(
             out.push(Operation::Query(Box::new(convert::query(&range)?)));
             Layout::Query
         }
-        Op::RequestPut(request) => put(request, out)?,
+        Op::RequestPut(request) => translate_put(request, out)?,
         Op::RequestDeleteRange(delete) => {
             if delete.prev_kv {
                 let range = convert::range(&delete.key, &delete.range_end)?;
@@ -126,7 +129,7 @@ fn operation(
     })
 }
 
-fn put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout, Status> {
+fn translate_put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout, Status> {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
     let key = convert::key(&key)?;
     if ignore_value && !value.is_empty() {
@@ -152,7 +155,7 @@ fn put(request: PutRequest, out: &mut Vec<Operation>) -> Result<Layout, Status> 
     Ok(Layout::Put { key, reads_first: prev_kv, sets_expiry: expiry.is_some() })
 }
 
-fn compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
+fn translate_compare(compare: kv_proto::Compare) -> Result<Compare, Status> {
     use CompareTarget::{Create, Lease, Mod, Value, Version};
 
     let keys = convert::keys(&compare.key, &compare.range_end)?;
@@ -199,7 +202,7 @@ struct Results {
     /// The store's revision after the operations whose results have been translated so far.
     revision: u64,
     /// The revision after the whole transaction.
-    last_revision: u64,
+    final_revision: u64,
 }
 
 impl Results {
@@ -237,7 +240,7 @@ impl Results {
             Layout::Delete { reads_first } => {
                 let previous = if reads_first { self.take_listed()?.items } else { Vec::new() };
                 let OperationResult::Deleted { deleted } = self.take()? else {
-                    return Err(internal());
+                    return Err(unexpected_answer());
                 };
                 Response::ResponseDeleteRange(DeleteRangeResponse {
                     header: self.header(),
@@ -247,7 +250,7 @@ impl Results {
             }
             Layout::Transaction(branches) => {
                 let OperationResult::Transaction { succeeded, .. } = self.take()? else {
-                    return Err(internal());
+                    return Err(unexpected_answer());
                 };
                 let header = Some(ResponseHeader::default());
                 Response::ResponseTxn(self.transaction(branches, succeeded, header)?)
@@ -256,20 +259,20 @@ impl Results {
     }
 
     fn take(&mut self) -> Result<OperationResult, Status> {
-        let result = self.rest.next().ok_or_else(internal)?;
+        let result = self.rest.next().ok_or_else(unexpected_answer)?;
         if is_change(&result) {
-            self.revision = self.last_revision;
+            self.revision = self.final_revision;
         }
         Ok(result)
     }
 
     fn take_record(&mut self) -> Result<Option<Record>, Status> {
-        let OperationResult::Got(record) = self.take()? else { return Err(internal()) };
+        let OperationResult::Got(record) = self.take()? else { return Err(unexpected_answer()) };
         Ok(record)
     }
 
     fn take_listed(&mut self) -> Result<Listed, Status> {
-        let OperationResult::Listed(listed) = self.take()? else { return Err(internal()) };
+        let OperationResult::Listed(listed) = self.take()? else { return Err(unexpected_answer()) };
         Ok(*listed)
     }
 

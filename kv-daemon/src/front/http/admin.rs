@@ -42,12 +42,13 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, Refused
     context.refuse_more_params_or_conditions()?;
 
     let mut checks = status::checks(context.node);
-    let mut left_out: Vec<&str> = excluded.split(',').filter(|name| !name.is_empty()).collect();
-    if let Some(name) = left_out.iter().find(|name| checks.iter().all(|c| c.name != **name)) {
+    let mut skipped_checks: Vec<&str> =
+        excluded.split(',').filter(|name| !name.is_empty()).collect();
+    if let Some(name) = skipped_checks.iter().find(|name| checks.iter().all(|c| c.name != **name)) {
         return Err(bad_param(format!("`exclude`: there is no check `{name}`")));
     }
-    left_out.extend(no_leader.then_some("leader"));
-    checks.retain(|check| !left_out.contains(&check.name));
+    skipped_checks.extend(no_leader.then_some("leader"));
+    checks.retain(|check| !skipped_checks.contains(&check.name));
     if sync {
         let fault = match context.node.serving() {
             None => Some("not started yet".to_owned()),
@@ -115,7 +116,7 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refus
     let started = Instant::now();
     let deadline = tokio::time::Instant::from_std(context.deadline);
     let taken = tokio::time::timeout_at(deadline, serving.handle.snapshot_now()).await;
-    let refused = match taken {
+    let failure = match taken {
         Ok(Ok(meta)) => {
             let taken = Taken {
                 index: meta.position.index.0,
@@ -130,10 +131,10 @@ pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, Refus
             let taken = Taken { index, bytes: 0, took_ms: 0 };
             return Ok(reply::json(StatusCode::OK, &taken, context.pretty));
         }
-        Ok(Err(refused)) => refused,
+        Ok(Err(failure)) => failure,
         Err(_) => return Err(Failure::without_outcome(Reason::Deadline).into()),
     };
-    Err(match refused {
+    Err(match failure {
         SnapshotFailure::InProgress => Problem::new(
             StatusCode::CONFLICT,
             "snapshot-in-progress",
@@ -163,7 +164,7 @@ pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, Refuse
     Ok(reply::with_type(StatusCode::OK, &reply::PROMETHEUS, text.finish()))
 }
 
-/// `GET /config`: the settings, the name of the cluster, and the epoch of its shard map.
+/// `GET /config`: the settings, the name of the cluster, and the epoch (version) of its shard map.
 pub async fn config(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     Ok(reply::json(StatusCode::OK, &status::config(context.node), context.pretty))

@@ -13,13 +13,15 @@ use kv_service::request::{Condition, RevisionMatch};
 pub fn etag(revision: u64) -> HeaderValue {
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(revision).as_bytes();
+    // Room for the 20 digits of the largest `u64`, and for two quotes.
     let mut text = [b'"'; 22];
     text[1..=digits.len()].copy_from_slice(digits);
     let text = &text[..digits.len() + 2];
     HeaderValue::from_bytes(text).expect("digits and quotes are visible ASCII")
 }
 
-/// The condition of a write, from its headers and its `?cas=`.
+/// The condition of a write, from its headers and its `?cas=` (compare-and-swap). `cas` is the
+/// revision that the key must have; 0 means that the key must not exist.
 pub fn from_write_request(headers: &HeaderMap, cas: Option<u64>) -> Result<Condition, BadParam> {
     let condition = from_headers(headers)?;
     match cas {
@@ -80,15 +82,15 @@ fn parse_tags(
     if !headers.contains_key(&name) {
         return Ok(None);
     }
-    let wrong =
+    let syntax_error =
         || BadParam(format!("`{name}` must be * or a list of revisions in quotes, like \"7\""));
     let mut revisions = Vec::new();
     for value in headers.get_all(&name) {
-        let line = value.to_str().map_err(|_| wrong())?;
+        let line = value.to_str().map_err(|_| syntax_error())?;
         if line.trim() == "*" && headers.get_all(&name).iter().count() == 1 {
             return Ok(Some(RevisionMatch::Any));
         }
-        revisions.extend(parse_etags(line, accepts_weak).ok_or_else(wrong)?);
+        revisions.extend(parse_etags(line, accepts_weak).ok_or_else(syntax_error)?);
     }
     Ok(Some(RevisionMatch::Revisions(revisions)))
 }

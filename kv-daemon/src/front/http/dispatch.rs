@@ -13,8 +13,8 @@ use warp::{Filter, Rejection};
 
 use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
-use super::request::{HttpApi, Refused, RequestContext, bad_param, has_no_optional_headers};
-use super::routes::{self, Needed, Route};
+use super::request::{HttpApi, Refused, RequestContext, bad_param, has_only_common_headers};
+use super::routes::{self, Permission, Route};
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES};
 use crate::front::access::{Access, Role, audit};
@@ -65,18 +65,19 @@ async fn answer<'a>(
         Err(refused) => Err(refused),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
-        // Tell the client whether a failed write was applied. A problem without an outcome arose
-        // before the write was proposed, so the write was not applied. The exception is an internal
-        // error, after which the outcome is unknown.
-        let may_write = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
-        if may_write && found.is_some_and(|(route, _)| route.accesses_keys) {
-            let is_bug = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
-            let outcome = if is_bug { Outcome::Unknown } else { Outcome::NotApplied };
+        // Tell the client whether a failed write was applied. If the error does not state an
+        // outcome yet, it occurred before the write was proposed, so the write was not applied. The
+        // exception is an internal error, after which the outcome is unknown.
+        let is_write_method = !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+        if is_write_method && found.is_some_and(|(route, _)| route.accesses_keys) {
+            let is_internal_error = problem.status == StatusCode::INTERNAL_SERVER_ERROR;
+            let outcome = if is_internal_error { Outcome::Unknown } else { Outcome::NotApplied };
             problem.outcome.get_or_insert(outcome);
         }
         let mut response = problem.into_response(&ProblemContext::of(&api.shared.node), pretty);
-        // `x-requested-with` marks a request from a script in a web page. The script prompts for
-        // the token itself, so the browser must not open its login dialog.
+        // `x-requested-with` marks a request from a script in a web page. The script asks the user
+        // for the token. Offer only `Bearer`, because `Basic` would open the browser's login
+        // dialog.
         if response.status() == StatusCode::UNAUTHORIZED && headers.contains_key("x-requested-with")
         {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -86,8 +87,12 @@ async fn answer<'a>(
     if let (Some((route, _)), Some(caller)) = (found, caller)
         && is_audited(route, method)
     {
-        let (mark, status) = (if query.is_empty() { "" } else { "?" }, response.status());
-        audit(caller, client.as_deref(), format_args!("{method} {path}{mark}{query}: {status}"));
+        let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
+        audit(
+            caller,
+            client.as_deref(),
+            format_args!("{method} {path}{separator}{query}: {status}"),
+        );
     }
     api.metrics.record(found.map(|(route, _)| route), method, response.status(), start.elapsed());
     add_headers(api, response.headers_mut());
@@ -120,7 +125,7 @@ fn dispatch<'a>(
     let IncomingRequest { found, path, query, headers, caller, body, start } = request;
     let (route, path_param) = found.ok_or_else(|| Problem::no_route(path))?;
     if let Some(caller) = caller {
-        authorize(api, route.needed(method.as_str()), caller, headers, client)?;
+        authorize(api, route.required_permission(method.as_str()), caller, headers, client)?;
     }
     // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {
@@ -140,7 +145,7 @@ fn dispatch<'a>(
     let deadline = start + timeout(route, &mut params)?;
     let node = &*api.shared.node;
     let pretty = *pretty;
-    let has_no_optional_headers = has_no_optional_headers(headers);
+    let has_only_common_headers = has_only_common_headers(headers);
     let encoding = match path.starts_with(routes::API_V1) {
         true => ValueEncoding::Base64,
         false => ValueEncoding::Text,
@@ -149,7 +154,7 @@ fn dispatch<'a>(
         api,
         node,
         headers,
-        has_no_optional_headers,
+        has_only_common_headers,
         path_param,
         params,
         deadline,
@@ -172,25 +177,25 @@ fn dispatch<'a>(
 /// stores the token's rights in `client`, so that the handler can check access to the keys.
 fn authorize(
     api: &HttpApi,
-    needed: Needed,
+    needed: Permission,
     caller: Caller,
     headers: &HeaderMap,
     client: &mut Option<Arc<Access>>,
 ) -> Result<(), Refused> {
-    if needed == Needed::Node && !caller.may_act_as_node {
+    if needed == Permission::Node && !caller.may_act_as_node {
         let (title, detail) = ONLY_FOR_NODES;
         return Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail));
     }
     let Some(tokens) = api.shared.tokens.as_ref().filter(|_| !caller.is_node) else {
         return Ok(());
     };
-    let Needed::Role(role) = needed else { return Ok(()) };
+    let Permission::Role(role) = needed else { return Ok(()) };
     Ok(client.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
 }
 
 /// Whether a request is written to the audit log: it needs the admin role, or deletes a key range.
 fn is_audited(route: &Route, method: &Method) -> bool {
-    route.needed(method.as_str()) == Needed::Role(Role::Admin)
+    route.required_permission(method.as_str()) == Permission::Role(Role::Admin)
         || (*method == Method::DELETE && route.path == "/kv")
 }
 
@@ -230,7 +235,7 @@ fn timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Refused> 
     }
 }
 
-/// The headers that every response carries.
+/// Adds the headers that every response carries.
 fn add_headers(api: &HttpApi, headers: &mut HeaderMap) {
     // With so few headers, a linear search is faster than a hash lookup.
     if headers.keys().all(|name| name != REVISION) {

@@ -57,11 +57,11 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
         }
         _ => return Err(bad_param("give both `wait` and `index`, or neither".to_owned())),
     }
-    let is_old = revision.is_some();
+    let has_revision = revision.is_some();
     let request = Request::Get { key: key.clone(), revision, level };
-    let answer = match is_old {
+    let answer = match has_revision {
         false => context.node.serve_request(request, context.deadline, origin).await?,
-        true => ask_in_background(&context, request, origin).await?,
+        true => serve_in_background(&context, request, origin).await?,
     };
     let Answer::Got { record, revision } = answer else { return Err(internal()) };
 
@@ -93,8 +93,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(created));
     headers.insert(&VERSION, HeaderValue::from(version));
-    // Only the current expiry is known, not that of an old revision.
-    if !is_old && let Some((_, ttl_ms)) = context.serving()?.store.lease_of(&key) {
+    // A read at an old revision gets no TTL header, because the store knows only the current TTL.
+    if !has_revision && let Some((_, ttl_ms)) = context.serving()?.store.lease_of(&key) {
         headers.insert(&TTL, HeaderValue::from(ttl_ms));
     }
     if lease != 0 {
@@ -107,7 +107,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, Refused> {
 /// Runs `KvNode::serve_request` on a thread that serves no connections. This is for slow requests:
 /// writes of large values, and reads at an old revision. Such a read has to scan all changes made
 /// since that revision.
-pub fn ask_in_background(
+pub fn serve_in_background(
     context: &RequestContext<'_>,
     request: Request,
     origin: RequestOrigin,
@@ -145,7 +145,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let answer = if body.bytes.len() <= SMALL_VALUE_BYTES_MAX {
         context.node.serve_request(request, context.deadline, origin).await?
     } else {
-        ask_in_background(&context, request, origin).await?
+        serve_in_background(&context, request, origin).await?
     };
     match answer {
         Answer::Put { revision, created, version } => {
@@ -233,7 +233,7 @@ async fn write_by_transaction(
     let transaction = command.into_request().with_retry_key(retry_key);
     let answer = match &request {
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
-            ask_in_background(&context, transaction, origin).await?
+            serve_in_background(&context, transaction, origin).await?
         }
         _ => context.node.serve_request(transaction, context.deadline, origin).await?,
     };
@@ -282,10 +282,10 @@ async fn write_by_transaction(
 /// The consistency of a read: `consistency=`, or `?stale` and `?consistent` as in Consul.
 pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused> {
     let params = &mut context.params;
-    let named = params.take_text("consistency")?;
+    let level_name = params.take_text("consistency")?;
     let stale = params.take_flag("stale")?;
     let consistent = params.take_flag("consistent")?;
-    let stale = match (named.as_deref(), stale, consistent) {
+    let stale = match (level_name.as_deref(), stale, consistent) {
         (None, false, _) => false,
         (None, true, false) => true,
         // Weaker levels such as `lease` are served as linearizable reads, which are at least as
@@ -309,7 +309,7 @@ pub fn read_level(context: &mut RequestContext<'_>) -> Result<ReadLevel, Refused
 }
 
 fn write_condition(context: &mut RequestContext<'_>) -> Result<Condition, Refused> {
-    if context.has_no_optional_headers && context.params.is_empty() {
+    if context.has_only_common_headers && context.params.is_empty() {
         return Ok(Condition::default());
     }
     let cas = context.params.take_number("cas")?;
@@ -340,7 +340,7 @@ pub fn add_freshness(node: &KvNode, headers: &mut HeaderMap, level: ReadLevel, r
 /// The empty 204 response to a successful write; `None` unless the client sent
 /// `Prefer: return=minimal`.
 fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
-    if context.has_no_optional_headers || !prefers(context.headers, "return=minimal") {
+    if context.has_only_common_headers || !prefers(context.headers, "return=minimal") {
         return None;
     }
     let mut response = reply::empty(StatusCode::NO_CONTENT);
@@ -351,8 +351,9 @@ fn minimal_response(context: &RequestContext<'_>) -> Option<Response> {
 /// Whether the header `Prefer` (RFC 7240) lists the preference `wanted`. Unknown preferences are
 /// ignored, as the RFC says.
 pub fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
-    let has_it = |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(wanted));
-    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(has_it))
+    let lists_wanted =
+        |value: &str| value.split(',').any(|one| one.trim().eq_ignore_ascii_case(wanted));
+    headers.get_all(&PREFER).iter().any(|value| value.to_str().is_ok_and(lists_wanted))
 }
 
 /// Whether `Accept` names the media type `wanted` explicitly. Wildcards do not count.
@@ -365,7 +366,7 @@ pub fn accepts(headers: &HeaderMap, wanted: &str) -> bool {
 /// The body of the answer to a PUT: `{"key","revision","version","created"}`. It is the most
 /// frequent body by far and is formatted by hand, which is five times faster than using serde.
 fn put_json(key: &[u8], revision: u64, version: u64, created: bool, pretty: bool) -> Vec<u8> {
-    // Printable ASCII, without the two characters that have to be escaped.
+    // A key needs no JSON escaping if it is printable ASCII without quotes and backslashes.
     let is_plain = key.iter().fold(true, |all, byte| {
         all & (b' '..=b'~').contains(byte) & (*byte != b'"') & (*byte != b'\\')
     });

@@ -9,7 +9,7 @@ use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::reply::{self, Problem, Response};
 use super::request::Refused;
-use crate::cluster::discovery::{self, AskError, NodeAnswer};
+use crate::cluster::discovery::{self, NodeAnswer, SendError};
 use crate::node::{FORWARD_GRACE, KvNode, Serving};
 use kv_client::headers::FORWARDED;
 use kv_client::tls::ClientTls;
@@ -23,7 +23,8 @@ pub struct LeaderRequest<'a> {
     /// A query parameter without a value, to append to the forwarded URL.
     pub flag: Option<&'a str>,
     pub body: Bytes,
-    /// How many times the request has been forwarded. It is forwarded only if this is 0.
+    /// How many times the request has been forwarded. A request that was already forwarded is not
+    /// forwarded again.
     pub hops: u8,
     pub deadline: Instant,
 }
@@ -37,10 +38,10 @@ impl LeaderRequest<'_> {
         serving: &Serving,
         headers: &HeaderMap,
     ) -> Result<Option<Response>, Refused> {
-        let give_up = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
+        let give_up_at = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
         loop {
             let status = serving.handle.status();
-            if status.leads() {
+            if status.is_leader() {
                 return Ok(None);
             }
             let leader = status.leader().and_then(|id| status.core.membership.member(id));
@@ -53,11 +54,11 @@ impl LeaderRequest<'_> {
             if status.stopped {
                 return Err(not_applied(Reason::ShuttingDown));
             }
-            let left = give_up.saturating_duration_since(Instant::now());
-            if left.is_zero() || self.hops != 0 {
+            let time_left = give_up_at.saturating_duration_since(Instant::now());
+            if time_left.is_zero() || self.hops != 0 {
                 return Err(not_applied(Reason::NoLeader));
             }
-            node.wait_for_leader(serving, status.leader(), left).await;
+            node.wait_for_leader(serving, status.leader(), time_left).await;
         }
     }
 
@@ -69,22 +70,23 @@ impl LeaderRequest<'_> {
         tls: Option<&ClientTls>,
         headers: &HeaderMap,
     ) -> Result<Option<Response>, Refused> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
         let flag = self.flag.map(|flag| format!("&{flag}")).unwrap_or_default();
-        let target = format!("{}?timeout={}ms{flag}", self.path, left.as_millis().max(1));
-        // Wait a little past the deadline: the leader answers at the deadline, and may know whether
-        // the change was applied.
-        let timeout = left + FORWARD_GRACE;
+        let target = format!("{}?timeout={}ms{flag}", self.path, time_left.as_millis().max(1));
+        // Wait a little past the deadline: the leader answers at the deadline, and its answer might
+        // say whether the change was applied.
+        let timeout = time_left + FORWARD_GRACE;
         let (method, body) = (self.method.clone(), self.body.clone());
-        let mut forwarded = HeaderMap::from_iter([(FORWARDED.clone(), HeaderValue::from(1))]);
+        let mut forward_headers = HeaderMap::from_iter([(FORWARDED.clone(), HeaderValue::from(1))]);
         if let Some(authorization) = headers.get(AUTHORIZATION) {
-            forwarded.insert(AUTHORIZATION, authorization.clone());
+            forward_headers.insert(AUTHORIZATION, authorization.clone());
         }
-        match discovery::send_request(address, tls, method, &target, body, forwarded, timeout).await
+        match discovery::send_request(address, tls, method, &target, body, forward_headers, timeout)
+            .await
         {
             Ok(answer) => Ok(Some(response(answer))),
-            Err(AskError::NothingSent(_)) => Ok(None),
-            Err(AskError::NoAnswer(why)) => {
+            Err(SendError::NothingSent(_)) => Ok(None),
+            Err(SendError::NoAnswer(why)) => {
                 log::warn!("the leader at {address} did not answer a forwarded request: {why}");
                 Err(leader_lost(Outcome::Unknown))
             }

@@ -22,7 +22,7 @@ pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let body: GrantRequest = parse_json(&body.bytes, r#"{"ttl":"30s"}"#)?;
     let action = LeaseAction::Grant { id: body.id, ttl_ms: parse_ttl(&body.ttl)? };
     let pretty = context.pretty;
-    let Answer::LeaseGranted { id, ttl_ms } = ask(context, action).await? else {
+    let Answer::LeaseGranted { id, ttl_ms } = run_action(context, action).await? else {
         return Err(internal());
     };
     Ok(reply::json(StatusCode::CREATED, &json!({ "id": id, "ttl_ms": ttl_ms }), pretty))
@@ -32,7 +32,7 @@ pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, Refused>
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let after = context.params.take_number("after")?.unwrap_or(0);
     let pretty = context.pretty;
-    let Answer::Leases(ids) = ask(context, LeaseAction::List { after }).await? else {
+    let Answer::Leases(ids) = run_action(context, LeaseAction::List { after }).await? else {
         return Err(internal());
     };
     // The client passes `next` as `?after=` to get the next page.
@@ -57,7 +57,7 @@ pub async fn renew(context: RequestContext<'_>) -> Result<Response, Refused> {
 /// `DELETE /leases/{id}`
 pub async fn revoke(context: RequestContext<'_>) -> Result<Response, Refused> {
     let (id, pretty) = (parse_id(context.path_param)?, context.pretty);
-    let answer = ask(context, LeaseAction::Revoke { id }).await?;
+    let answer = run_action(context, LeaseAction::Revoke { id }).await?;
     let Answer::LeaseRevoked { deleted, revision } = answer else { return Err(internal()) };
     let body = json!({ "deleted": deleted, "revision": revision });
     let mut response = reply::json(StatusCode::OK, &body, pretty);
@@ -67,15 +67,21 @@ pub async fn revoke(context: RequestContext<'_>) -> Result<Response, Refused> {
 
 async fn info(context: RequestContext<'_>, action: LeaseAction) -> Result<Response, Refused> {
     let (pretty, access) = (context.pretty, context.access.clone());
-    let Answer::Lease(mut info) = ask(context, action).await? else { return Err(internal()) };
+    let Answer::Lease(mut info) = run_action(context, action).await? else {
+        return Err(internal());
+    };
     if let Some(access) = access {
-        // A lease may have keys of other clients. Hide the keys that this client may not read.
+        // A lease may have keys of other clients. Hide the keys that this client is not allowed to
+        // read.
         info.keys.retain(|key| access.check_range(&KeyRange::of_key(key)).is_ok());
     }
     Ok(reply::json(StatusCode::OK, &LeaseJson::from(info), pretty))
 }
 
-async fn ask(mut context: RequestContext<'_>, action: LeaseAction) -> Result<Answer, Refused> {
+async fn run_action(
+    mut context: RequestContext<'_>,
+    action: LeaseAction,
+) -> Result<Answer, Refused> {
     // If several clusters share a shard map, `?key=` selects the cluster that has the lease.
     let key = context.params.take("key").map(|key| Bytes::from(key.into_owned()));
     context.refuse_more_params_or_conditions()?;

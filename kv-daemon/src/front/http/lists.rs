@@ -12,7 +12,7 @@ use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::keys::{accepts, add_freshness, ask_in_background, read_level};
+use super::keys::{accepts, add_freshness, read_level, serve_in_background};
 use super::reply::{self, Response};
 use super::request::{Refused, RequestContext, bad_param, internal};
 use crate::node::KvNode;
@@ -28,7 +28,7 @@ use kv_service::request::{
 use kv_service::store::command::{Command, Keys, Operation};
 use kv_service::store::folders::FolderPage;
 
-static LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
+static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
 /// How many NDJSON lines are produced before yielding to other tasks.
 const LINES_PER_STEP: u32 = 1000;
@@ -40,8 +40,8 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let all_clusters = context.params.take_flag("scatter")?;
     let separator = context.params.take("separator");
     let limit = context.params.take_number("limit")?;
-    let as_lines = accepts(context.headers, "application/x-ndjson");
-    let query = list_query(&mut context, limit.filter(|_| !as_lines))?;
+    let wants_ndjson = accepts(context.headers, "application/x-ndjson");
+    let query = list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
     context.refuse_more_params_or_conditions()?;
     context.check_range_access(&query.range)?;
     let origin = context.origin()?;
@@ -50,13 +50,13 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
             "each cluster has its own revisions; give `rev` or `scatter`".to_owned(),
         ));
     }
-    if as_lines || separator.is_some() {
+    if wants_ndjson || separator.is_some() {
         if all_clusters || revision.is_some() || query.shape == ListShape::Count {
             return Err(bad_param(
                 "`scatter`, `rev` and `count` cannot be used with `separator` or NDJSON".to_owned(),
             ));
         }
-        return match (separator.as_deref(), as_lines) {
+        return match (separator.as_deref(), wants_ndjson) {
             (None, _) => Box::pin(lines(context, query, limit, level)).await,
             (Some([separator]), false) if separator.is_ascii() => {
                 Box::pin(folder(context, query, *separator, level)).await
@@ -73,7 +73,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, Refused> 
         let request = Request::List { query, revision, level };
         let answer = match revision {
             None => context.node.serve_request(request, context.deadline, origin).await?,
-            Some(_) => ask_in_background(&context, request, origin).await?,
+            Some(_) => serve_in_background(&context, request, origin).await?,
         };
         let Answer::Listed(listed) = answer else { return Err(internal()) };
         listed
@@ -130,11 +130,12 @@ async fn lines(
     let permit = permit.map_err(|_| Failure::without_outcome(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
     let (revision, encoding) = (store.revision(), context.encoding);
+    // The query for the next step and the number of lines still allowed; `None` at the end.
     let rest = Some((query, limit.unwrap_or(u64::MAX)));
     let parts = stream::unfold((store, rest, permit), move |(store, rest, permit)| async move {
         tokio::task::yield_now().await;
-        let (mut query, left) = rest.filter(|(_, left)| *left != 0)?;
-        query.limit = u32::try_from(left).unwrap_or(u32::MAX).min(LINES_PER_STEP);
+        let (mut query, lines_left) = rest.filter(|(_, lines_left)| *lines_left != 0)?;
+        query.limit = u32::try_from(lines_left).unwrap_or(u32::MAX).min(LINES_PER_STEP);
         let page = store.list(&query);
         let mut text = Vec::new();
         for (key, record) in &page.items {
@@ -143,12 +144,12 @@ async fn lines(
             serde_json::to_writer(&mut text, &item).expect("writing to a Vec cannot fail");
             text.push(b'\n');
         }
-        let left = left - page.count;
-        let rest = page.next.map(|last| (ListQuery { after: Some(last), ..query }, left));
+        let lines_left = lines_left - page.count;
+        let rest = page.next.map(|last| (ListQuery { after: Some(last), ..query }, lines_left));
         Some((Ok::<_, Infallible>(text), (store, rest, permit)))
     });
     let mut response = warp::reply::stream(parts).into_response();
-    response.headers_mut().insert(CONTENT_TYPE, LINES.clone());
+    response.headers_mut().insert(CONTENT_TYPE, NDJSON.clone());
     if let Some(ownership) = ownership_if_sharded(context.node) {
         let cluster = HeaderValue::from_str(ownership.cluster().as_str());
         response
@@ -166,7 +167,8 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
     let all_keys = context.params.take_flag("all")?;
     let all_clusters = context.params.take_flag("scatter")?;
     context.refuse_more_params_or_conditions()?;
-    // A misspelt or empty prefix must not delete everything.
+    // Deleting all keys requires `?all`, so that an accidentally empty prefix does not delete
+    // everything.
     if (range == KeyRange::default()) != all_keys {
         return Err(bad_param(
             "give a `prefix`, or a `start` or `end`; to delete all keys, give only `all`"
@@ -182,7 +184,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
         scatter::delete(node, request, deadline, origin).await?
     } else {
         let answer = node.serve_request(request, deadline, origin).await?;
-        scatter::deleted(&answer).ok_or_else(internal)?
+        scatter::deleted_count_and_revision(&answer).ok_or_else(internal)?
     };
     let mut body = json!({ "deleted": deleted, "revision": revision });
     if !all_clusters && let Some(ownership) = ownership_if_sharded(node) {
@@ -196,7 +198,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, R
 /// This cluster's part of the shard map; `None` if no other cluster shares the keys.
 fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
     let ownership = node.serving()?.store.ownership()?;
-    ownership.is_shared().then_some(ownership)
+    ownership.has_other_clusters().then_some(ownership)
 }
 
 /// The keys that `prefix`, `start` and `end` select together.

@@ -118,7 +118,8 @@ pub async fn promote(mut context: RequestContext<'_>) -> Result<Response, Refuse
     update_member(context, wanted, (request, body), wait, hops).await
 }
 
-/// Changes the member `wanted`. `body` is the request as JSON, to forward it to the leader.
+/// Changes the member whose name or node id is `wanted`. `body` is the request as JSON, to forward
+/// it to the leader.
 async fn update_member(
     context: RequestContext<'_>,
     wanted: &str,
@@ -172,7 +173,8 @@ pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused
     }
     let before = serving.handle.status();
     let Some(id) = lookup(&before, wanted)? else {
-        // A newer leader may have added the member, so look again after a read barrier.
+        // A newer leader may have added the member, so look again after a read barrier, which
+        // confirms that this node still leads.
         let barrier = serving.handle.read_barrier(Some(deadline)).await;
         let now = serving.handle.status();
         return match (barrier, lookup(&now, wanted)?) {
@@ -213,18 +215,18 @@ pub async fn transfer(mut context: RequestContext<'_>) -> Result<Response, Refus
     }
     let status = serving.handle.status();
     let to = request.id.map(|wanted| find(&status, &wanted)).transpose()?;
-    let leads_now = |id, changed| {
+    let leader_response = |id, changed| {
         let leader = json!({ "id": name_of(&status, id), "changed": changed });
         Ok(reply::json(StatusCode::OK, &leader, context.pretty))
     };
     if to == Some(context.node.me.node_id) {
-        return leads_now(context.node.me.node_id, false);
+        return leader_response(context.node.me.node_id, false);
     }
     let until = tokio::time::Instant::from_std(deadline);
     let failure = match tokio::time::timeout_at(until, serving.handle.transfer(to)).await {
         Ok(Ok(leader)) => {
             log::info!("transferred leadership to {} on request", name_of(&status, leader));
-            return leads_now(leader, true);
+            return leader_response(leader, true);
         }
         Ok(Err(failure)) => failure,
         Err(_) => return Err(Failure::without_outcome(Reason::Deadline).into()),
@@ -293,14 +295,15 @@ async fn check_majority_without(
     leaving: NodeId,
     deadline: Instant,
 ) -> Result<(), Refused> {
-    let (asked_at, give_up) = (serving.handle.now(), deadline.min(Instant::now() + VOTERS_TIMEOUT));
+    let (asked_at, give_up_at) =
+        (serving.handle.now(), deadline.min(Instant::now() + VOTERS_TIMEOUT));
     loop {
         let status = serving.handle.status();
         let has_answered = |id| status.has_answered_since(id, asked_at);
         let Err(missing) = check_removal(&status.core.membership, leaving, has_answered) else {
             return Ok(());
         };
-        if give_up <= Instant::now() {
+        if give_up_at <= Instant::now() {
             return Err(no_quorum(missing.voters, missing.needed, missing.reached));
         }
         tokio::time::sleep(VOTERS_CHECK_INTERVAL).await;
@@ -363,8 +366,8 @@ async fn change(
 }
 
 /// Waits until the member has its requested role (voter or read replica), but not beyond
-/// `wait_until`. Does not wait if the member can get that role only after another node has been
-/// added. Responds with the member: 200 if it has that role, otherwise 202.
+/// `wait_until`. Returns at once if the member cannot get that role until another node is added.
+/// Responds with the member: 200 if it has that role, otherwise 202.
 async fn wait_and_respond(
     node: &KvNode,
     serving: &Serving,
@@ -374,16 +377,16 @@ async fn wait_and_respond(
 ) -> Result<Response, Refused> {
     loop {
         let membership = serving.handle.status().core.committed_membership.clone();
-        let is_final = membership.contains(id)
+        let has_requested_role = membership.contains(id)
             && !membership.is_joint()
             && !members::will_become_voter(&membership, id);
         let needs_another_node = || {
             let members = members::members(node, serving);
             members.iter().any(|it| it.node_id == status::hex(id) && it.waiting.is_some())
         };
-        let is_late = wait_until.is_none_or(|until| until <= Instant::now());
-        if is_final || is_late || needs_another_node() {
-            let code = if is_final { StatusCode::OK } else { StatusCode::ACCEPTED };
+        let is_wait_over = wait_until.is_none_or(|until| until <= Instant::now());
+        if has_requested_role || is_wait_over || needs_another_node() {
+            let code = if has_requested_role { StatusCode::OK } else { StatusCode::ACCEPTED };
             return Ok(member_response(node, serving, id, code, pretty));
         }
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -27,10 +27,11 @@ pub struct HttpMetrics {
 
 impl Default for HttpMetrics {
     fn default() -> HttpMetrics {
-        let pairs = (ROUTES.len() + 1) * METHODS.len();
+        // There is one pair for each route and method. An extra route stands for all unknown paths.
+        let pair_count = (ROUTES.len() + 1) * METHODS.len();
         HttpMetrics {
-            requests: (0..pairs * CODES.len()).map(|_| AtomicU64::new(0)).collect(),
-            durations: (0..pairs).map(|_| Histogram::default()).collect(),
+            requests: (0..pair_count * CODES.len()).map(|_| AtomicU64::new(0)).collect(),
+            durations: (0..pair_count).map(|_| Histogram::default()).collect(),
             inflight: AtomicU64::new(0),
         }
     }

@@ -144,9 +144,12 @@ fn path_item(route: &Route) -> Value {
         let method = method.to_lowercase();
         let mut parameters: Vec<Value> =
             variable.iter().map(|name| parameter(name, "path", "percent-encoded")).collect();
-        let own = PARAMS.iter().filter(|(of, it, _)| *of == path && *it == method);
+        let route_params = PARAMS
+            .iter()
+            .filter(|(its_path, its_method, _)| *its_path == path && *its_method == method);
         parameters.extend(
-            own.flat_map(|(_, _, all)| all.iter())
+            route_params
+                .flat_map(|(_, _, all)| all.iter())
                 .map(|(name, about)| parameter(name, "query", about)),
         );
         parameters.push(parameter("timeout", "query", "how long the request may take, such as 5s"));
@@ -204,6 +207,7 @@ mod tests {
             let path = if is_renewal { "/leases/{id}/keepalive" } else { path };
             let described = &document["paths"][path][method]["parameters"];
             let names = described.as_array().unwrap().iter().filter(|it| it["in"] == "query");
+            // Every route also has `timeout` and `pretty`.
             assert_eq!(names.count(), params.len() + 2, "{method} {path}");
         }
     }

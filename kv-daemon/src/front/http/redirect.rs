@@ -11,7 +11,7 @@ use super::request::{Refused, RequestContext};
 /// Whether the client asks for a redirect. Consumes the query parameter `redirect`.
 pub fn is_wanted(context: &mut RequestContext<'_>) -> Result<bool, Refused> {
     Ok(context.params.take_flag("redirect")?
-        || (!context.has_no_optional_headers && prefers(context.headers, "redirect")))
+        || (!context.has_only_common_headers && prefers(context.headers, "redirect")))
 }
 
 /// The redirect to the same path and query at the leader. Returns `None` if this node leads or
@@ -22,8 +22,8 @@ pub fn to_leader(context: &RequestContext<'_>, path: &str, query: &str) -> Optio
         return None;
     }
     let leader = context.node.tls.leader_url(&status)?;
-    let mark = if query.is_empty() { "" } else { "?" };
-    let location = HeaderValue::try_from(format!("{leader}{path}{mark}{query}")).ok()?;
+    let separator = if query.is_empty() { "" } else { "?" };
+    let location = HeaderValue::try_from(format!("{leader}{path}{separator}{query}")).ok()?;
     // Unlike 301 and 302, the status 307 makes the client repeat the same method and body.
     let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, location);

@@ -174,7 +174,7 @@ impl Problem {
     }
 
     /// Adds fields to the body.
-    fn with(mut self: Box<Problem>, more: Value) -> Box<Problem> {
+    fn with_fields(mut self: Box<Problem>, more: Value) -> Box<Problem> {
         self.more = Some(more);
         self
     }
@@ -224,7 +224,7 @@ impl Problem {
             headers.insert(ALLOW, allow);
         }
         if self.status == StatusCode::UNAUTHORIZED {
-            // Browsers then ask for a name and a token.
+            // `Basic` makes a browser ask the user for a name and a password, which is the token.
             headers
                 .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"kv\", Bearer"));
         }
@@ -297,7 +297,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "the revision is too old",
             format!("The history begins at revision {oldest}; read the current state and continue from there."),
         )
-        .with(json!({ "oldest_revision": oldest })),
+        .with_fields(json!({ "oldest_revision": oldest })),
         Reason::FutureRevision { current } => Problem::new(
             StatusCode::BAD_REQUEST,
             "future-revision",
@@ -325,7 +325,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "another write had the same Idempotency-Key",
             "Use a new key for each write; reuse a key only to retry the same write.",
         ),
-        Reason::TooManyAnswers => Problem::new(
+        Reason::TooManyRetryKeys => Problem::new(
             StatusCode::TOO_MANY_REQUESTS,
             "retry-keys-full",
             "too many answers are kept for retries",
@@ -352,7 +352,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "Ask another node, or try again in a moment.",
         )
         .retry(SECOND),
-        Reason::ExpectedElsewhere { cluster } => unavailable(
+        Reason::MemberOfOtherCluster { cluster } => unavailable(
             "expected-elsewhere",
             "this node has lost its data",
             format!("Cluster {cluster} expects it as a member; GET /health says what to do."),
@@ -365,7 +365,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Moved(moved) => {
             let detail = format!("Slot {} belongs to {}.", moved.slot, moved.owner);
             let title = "the key belongs to another cluster";
-            Problem::new(StatusCode::MISDIRECTED_REQUEST, "moved", title, detail).with(json!(moved))
+            Problem::new(StatusCode::MISDIRECTED_REQUEST, "moved", title, detail)
+                .with_fields(json!(moved))
         }
         Reason::SeveralClusters { owners } => {
             let texts = |keys: &Vec<Bytes>| -> Vec<String> {
@@ -379,7 +380,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
                 "the keys belong to several clusters",
                 "Give keys that belong together the same {tag}, or send one request per key.",
             )
-            .with(json!({ "owners": owners }))
+            .with_fields(json!({ "owners": owners }))
         }
         Reason::Moving => unavailable(
             "moving",
@@ -389,7 +390,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::Unreachable { cluster } => {
             let detail = format!("No node of {cluster} answers; see its GET /health.");
             unavailable("unreachable", "another cluster cannot be reached", detail)
-                .with(json!({ "cluster": cluster }))
+                .with_fields(json!({ "cluster": cluster }))
         }
         Reason::MapBehind { epoch } => unavailable(
             "map-behind",
@@ -401,7 +402,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "another cluster has no shard map",
             format!("{cluster} answers, but it has no shard map; see POST /carp/check."),
         )
-        .with(json!({ "cluster": cluster })),
+        .with_fields(json!({ "cluster": cluster })),
         Reason::MapRefused { why } => {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
@@ -565,7 +566,7 @@ mod tests {
             (Reason::NoLease { id: 7 }, 404, "no-lease"),
             (Reason::LeaseExists { id: 7 }, 409, "lease-exists"),
             (Reason::RetryKeyReused, 422, "retry-key"),
-            (Reason::TooManyAnswers, 429, "retry-keys-full"),
+            (Reason::TooManyRetryKeys, 429, "retry-keys-full"),
             (Reason::TooManyHops, 503, "too-many-hops"),
             (Reason::ShuttingDown, 503, "shutting-down"),
             (Reason::Forming, 503, "forming"),
@@ -579,7 +580,7 @@ mod tests {
             (Reason::MapBehind { epoch: 2 }, 503, "map-behind"),
             (Reason::MapMissing { cluster }, 503, "map-missing"),
             (Reason::MapRefused { why }, 409, "map-refused"),
-            (Reason::ExpectedElsewhere { cluster: String::new() }, 503, "expected-elsewhere"),
+            (Reason::MemberOfOtherCluster { cluster: String::new() }, 503, "expected-elsewhere"),
             (Reason::Removed { others: Vec::new() }, 503, "removed"),
             (Reason::NoKey, 400, "invalid"),
             (Reason::DuplicateKey { key: "a".into() }, 400, "invalid"),

@@ -49,13 +49,14 @@ pub struct HttpApi {
     pub served_by: HeaderValue,
 }
 
+/// One request, as its handler sees it.
 pub struct RequestContext<'a> {
     pub api: &'a Arc<HttpApi>,
     pub node: &'a KvNode,
     pub headers: &'a HeaderMap,
-    /// Whether the request has only common headers, such as `Host`. The most used handlers then
-    /// skip looking up any other header.
-    pub has_no_optional_headers: bool,
+    /// Whether the request has only common headers, such as `Host`. If so, the most frequently used
+    /// handlers save time by not looking up other headers.
+    pub has_only_common_headers: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
     /// The query parameters that no handler has taken yet. Any that are left over are refused.
@@ -85,11 +86,12 @@ impl HttpApi {
 }
 
 impl<'a> RequestContext<'a> {
+    /// The key in the path of the request, percent-decoded.
     pub fn key(&self) -> Result<Bytes, Refused> {
         params::key(self.path_param).map_err(Refused::from)
     }
 
-    /// Refuses a request that the client may not send.
+    /// Refuses a request that the client is not allowed to send.
     pub fn check_access(&self, request: &Request) -> Result<(), Refused> {
         self.access.as_ref().map_or(Ok(()), |access| Ok(access.check(request)?))
     }
@@ -150,10 +152,10 @@ impl<'a> RequestContext<'a> {
         Ok(body)
     }
 
-    /// How many times the request was forwarded, and the epoch of the client's shard map, if it has
-    /// one.
+    /// How many times the request was forwarded, and the epoch (version) of the client's shard map,
+    /// if the client sent one.
     pub fn origin(&self) -> Result<RequestOrigin, Refused> {
-        if self.has_no_optional_headers {
+        if self.has_only_common_headers {
             return Ok(RequestOrigin::default());
         }
         Ok(RequestOrigin {
@@ -178,18 +180,20 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Parses the header `name` as a number. `display_name` is how the error spells the header's
+    /// name.
     fn number<T: std::str::FromStr>(
         &self,
         name: &HeaderName,
-        shown: &str,
+        display_name: &str,
     ) -> Result<Option<T>, Refused> {
         let Some(value) = self.headers.get(name) else { return Ok(None) };
         let number = value.to_str().ok().and_then(|value| value.parse().ok());
-        number.map(Some).ok_or_else(|| bad_param(format!("`{shown}` must be a number")))
+        number.map(Some).ok_or_else(|| bad_param(format!("`{display_name}` must be a number")))
     }
 }
 
-pub fn has_no_optional_headers(headers: &HeaderMap) -> bool {
+pub fn has_only_common_headers(headers: &HeaderMap) -> bool {
     const COMMON: [HeaderName; 7] =
         [AUTHORIZATION, HOST, CONTENT_LENGTH, USER_AGENT, ACCEPT, CONTENT_TYPE, CONNECTION];
     headers.keys().all(|name| COMMON.contains(name))
@@ -206,8 +210,8 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, 
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 
-/// 500, for an `Answer` whose type does not match the request. Not a panic, because another node
-/// may have sent the answer.
+/// 500, for an `Answer` whose type does not match the request. This node does not panic in that
+/// case, because the answer might come from another node.
 pub fn internal() -> Refused {
     let title = "internal error";
     Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", title, "This is a bug; report it.")

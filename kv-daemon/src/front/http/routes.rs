@@ -43,18 +43,18 @@ pub struct Route {
     /// routes.
     pub accesses_keys: bool,
     /// Who may use the route.
-    users: Users,
+    users: AllowedUsers,
 }
 
-/// Who may use a route, if clients need a token.
+/// Who is allowed to use a route on a node that requires tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Users {
+enum AllowedUsers {
     /// Everybody, even without a token.
     Everybody,
     /// Every client. The handler checks whether the client may use the requested keys.
     Clients,
     /// Every client may use GET, HEAD and OPTIONS. Other methods need the admin role.
-    Readers,
+    ClientsReadAdminsWrite,
     Admins,
     /// Only other nodes.
     Nodes,
@@ -62,7 +62,7 @@ enum Users {
 
 /// The authorization that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needed {
+pub enum Permission {
     Nothing,
     Role(Role),
     /// The request must come from another node.
@@ -123,9 +123,9 @@ pub static ROUTES: &[Route] = &[
     .accesses_keys(),
     Route::new("/", "this page", &[("GET", |it| Box::pin(page(it)))]),
     Route::new("/ui", "the web page", &[("GET", |it| Box::pin(ui::page(it)))])
-        .users(Users::Everybody),
+        .users(AllowedUsers::Everybody),
     Route::new("/ui/{file}", "the web page's files", &[("GET", |it| Box::pin(ui::file(it)))])
-        .users(Users::Everybody),
+        .users(AllowedUsers::Everybody),
     Route::new(
         "/events",
         "elections, new log entries and the status, as they happen",
@@ -134,14 +134,14 @@ pub static ROUTES: &[Route] = &[
     Route::new("/health", "the health of this node", &[("GET", |it| Box::pin(admin::health(it)))]),
     Route::new("/livez", "whether the process is up", &[("GET", |it| Box::pin(admin::livez(it)))])
         .alias("/health/live")
-        .users(Users::Everybody),
+        .users(AllowedUsers::Everybody),
     Route::new(
         "/readyz",
         "whether the node can serve clients",
         &[("GET", |it| Box::pin(admin::readyz(it)))],
     )
     .alias("/health/ready")
-    .users(Users::Everybody),
+    .users(AllowedUsers::Everybody),
     Route::new(
         "/cluster/status",
         "the members",
@@ -152,7 +152,7 @@ pub static ROUTES: &[Route] = &[
         "the members; POST adds one",
         &[("GET", |it| Box::pin(members::list(it))), ("POST", |it| Box::pin(members::add(it)))],
     )
-    // Adding a node that has little data takes a few seconds.
+    // Adding a node takes a few seconds even if the cluster has little data.
     .timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/nodes/{id}",
@@ -179,14 +179,14 @@ pub static ROUTES: &[Route] = &[
         &[("GET", |it| Box::pin(digest::show(it))), ("POST", |it| Box::pin(digest::begin(it)))],
     )
     // Even GET needs the admin role, because the node discards a digest once it is fetched.
-    .users(Users::Admins)
+    .users(AllowedUsers::Admins)
     .timeout(Duration::from_secs(30)),
     Route::new(
         "/cluster/snapshot",
         "takes a snapshot",
         &[("POST", |it| Box::pin(admin::snapshot(it)))],
     )
-    // Snapshots are written slowly, so that they do not slow down clients.
+    // The timeout is long because snapshots are written slowly, to avoid delaying clients.
     .timeout(TIMEOUT_MAX),
     Route::new(
         "/backup",
@@ -194,7 +194,7 @@ pub static ROUTES: &[Route] = &[
         &[("GET", |it| Box::pin(backup::backup(it)))],
     )
     .accesses_keys()
-    .users(Users::Admins),
+    .users(AllowedUsers::Admins),
     Route::new(
         "/carp",
         "the shard map",
@@ -254,17 +254,17 @@ pub static ROUTES: &[Route] = &[
     ),
     Route::new("/carp/ask", "between clusters only", &[("POST", |it| Box::pin(ask::ask(it)))])
         .accesses_keys()
-        .users(Users::Nodes),
+        .users(AllowedUsers::Nodes),
     Route::new(
         "/openapi.json",
         "this API in OpenAPI format",
         &[("GET", |it| Box::pin(openapi::openapi(it)))],
     ),
     Route::new("/config", "the settings", &[("GET", |it| Box::pin(admin::config(it)))])
-        .users(Users::Admins),
+        .users(AllowedUsers::Admins),
     Route::new("/metrics", "Prometheus metrics", &[("GET", |it| Box::pin(admin::metrics(it)))]),
     Route::new("/version", "the program's version", &[("GET", |it| Box::pin(admin::version(it)))])
-        .users(Users::Everybody),
+        .users(AllowedUsers::Everybody),
 ];
 
 /// Finds the route for `path` (without a query string). Also returns the part of the path that
@@ -303,7 +303,7 @@ impl Route {
             about,
             timeout,
             accesses_keys: false,
-            users: Users::Readers,
+            users: AllowedUsers::ClientsReadAdminsWrite,
         }
     }
 
@@ -313,10 +313,10 @@ impl Route {
 
     /// Marks the route as reading or writing keys, and allows every client to use it.
     const fn accesses_keys(self) -> Route {
-        Route { accesses_keys: true, users: Users::Clients, ..self }
+        Route { accesses_keys: true, users: AllowedUsers::Clients, ..self }
     }
 
-    const fn users(self, users: Users) -> Route {
+    const fn users(self, users: AllowedUsers) -> Route {
         Route { users, ..self }
     }
 
@@ -325,15 +325,19 @@ impl Route {
     }
 
     /// The authorization that a request with this method needs.
-    pub fn needed(&self, method: &str) -> Needed {
+    pub fn required_permission(&self, method: &str) -> Permission {
         match self.users {
-            Users::Everybody => Needed::Nothing,
-            Users::Clients => Needed::Role(Role::Read),
-            Users::Readers if ["GET", "HEAD", "OPTIONS"].contains(&method) => {
-                Needed::Role(Role::Read)
+            AllowedUsers::Everybody => Permission::Nothing,
+            AllowedUsers::Clients => Permission::Role(Role::Read),
+            AllowedUsers::ClientsReadAdminsWrite
+                if ["GET", "HEAD", "OPTIONS"].contains(&method) =>
+            {
+                Permission::Role(Role::Read)
             }
-            Users::Readers | Users::Admins => Needed::Role(Role::Admin),
-            Users::Nodes => Needed::Node,
+            AllowedUsers::ClientsReadAdminsWrite | AllowedUsers::Admins => {
+                Permission::Role(Role::Admin)
+            }
+            AllowedUsers::Nodes => Permission::Node,
         }
     }
 
@@ -399,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn head_is_allowed_with_get_and_options_always() {
+    fn get_implies_head_and_options_is_always_allowed() {
         let allow = |path| find(path).unwrap().0.allow();
         assert_eq!(allow("/kv/a"), "GET, HEAD, PUT, DELETE, OPTIONS");
         assert_eq!(allow("/carp/plan"), "POST, OPTIONS");

@@ -29,14 +29,16 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, Refuse
     let bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.body(bytes_max).await?;
     let (node, json) = (Arc::clone(&context.api.shared.node), body.bytes.clone());
-    let asked = (context.access.clone(), retry_key, origin);
-    let answer = answer(node, json, asked, context.deadline, context.encoding, context.pretty);
+    let caller = (context.access.clone(), retry_key, origin);
+    let answer = answer(node, json, caller, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
         return Box::pin(answer).await;
     }
     context.api.shared.in_background(answer).await
 }
 
+/// Parses the JSON body, checks that the caller is allowed to use its keys, and runs the
+/// transaction.
 async fn answer(
     node: Arc<KvNode>,
     json: Bytes,

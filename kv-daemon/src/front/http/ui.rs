@@ -1,5 +1,5 @@
 //! `GET /ui` and `GET /ui/{file}`: the files of the web page. They contain no data and need no
-//! token. The page gets its data from the other endpoints, with the token that its user enters.
+//! token. The page gets its data from the other endpoints, with the token that the user enters.
 
 use warp::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,

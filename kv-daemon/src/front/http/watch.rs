@@ -1,8 +1,9 @@
 //! `GET /watch`: the changes of some keys as server-sent events, and the long poll of
 //! `GET /kv/{key}?wait=`.
 //!
-//! The id of each event is its position in the history of the store. A client that reconnects sends
-//! the last id it received as `Last-Event-ID`, to any node, and continues without a gap.
+//! The id of each event is the event's position in the store's history of changes. A client that
+//! reconnects sends the last id it received as `Last-Event-ID`, to any node, and continues without
+//! a gap.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,7 +24,7 @@ use crate::connection::body::ReservedMemory;
 use crate::front::access::Access;
 use crate::node::Serving;
 use crate::watches::OpenWatch;
-use kv_client::headers::{REVISION, position_after};
+use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
@@ -33,11 +34,12 @@ use kv_service::store::command::routing_key;
 use kv_service::units::parse_duration;
 use kv_service::watch::{Interruption, Watch};
 
-/// How often an idle watch sends a `progress` event with the revision it has reached. Sending also
-/// shows whether the connection still works.
+/// How often an idle watch sends a `progress` event with the revision that the watch has reached.
+/// Sending also shows whether the connection still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// How often an idle watch wakes up to check its token and to see if a `progress` event is due.
+/// How often an idle watch wakes up to check the client's token and to see if a `progress` event is
+/// due.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The longest `?wait=`.
@@ -67,7 +69,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     }
     let last_seen = context.headers.get(&LAST_EVENT_ID).map(|id| id.to_str().unwrap_or_default());
     let next = match (last_seen, from) {
-        (Some(last_seen), _) => position_after(last_seen).ok_or_else(|| {
+        (Some(last_seen), _) => position_after_event(last_seen).ok_or_else(|| {
             bad_param(format!("`Last-Event-ID` is not the id of an event: `{last_seen}`"))
         })?,
         (None, Some(revision)) => EventId { revision, number: 0 },
@@ -76,7 +78,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
     // The first events are read here, so that a position that is too old is answered with 410.
     let mut watch = Watch::from(range, next);
-    let ready = match open.read(&mut watch, &serving.store) {
+    let unsent = match open.read(&mut watch, &serving.store) {
         Ok(events) => events.into(),
         Err(Interruption::Compacted(Compacted { oldest })) => {
             return Err(Failure::without_outcome(Reason::Compacted { oldest }).into());
@@ -92,7 +94,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
         access: context.access.clone(),
         open,
         watch,
-        ready,
+        unsent,
         with_previous,
         encoding: context.encoding,
         has_begun: false,
@@ -104,8 +106,8 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, Refused>
     });
     let mut response = sse::reply(events).into_response();
     // The client can resume from this revision if the connection breaks before the first event.
-    let begin = next.revision.saturating_sub(1);
-    response.headers_mut().insert(&REVISION, HeaderValue::from(begin));
+    let resume_revision = next.revision.saturating_sub(1);
+    response.headers_mut().insert(&REVISION, HeaderValue::from(resume_revision));
     Ok(response)
 }
 
@@ -121,18 +123,18 @@ pub async fn wait_for_change(
     if WAIT_MAX < wait {
         return Err(bad_param("`wait` must be at most 10m".to_owned()));
     }
-    let (range, begin) = (KeyRange::of_key(key), Instant::now());
+    let (range, started_at) = (KeyRange::of_key(key), Instant::now());
     let serving = context.serving()?;
     if serving.store.get(key).is_err() {
         return Err(moved_problem(serving, &range));
     }
     let open = OpenWatch::new(Arc::clone(&context.api.shared.node), range.clone());
-    let (record, now) = serving.store.get(key).unwrap_or_default();
+    let (record, revision_now) = serving.store.get(key).unwrap_or_default();
     let after = match record {
         Some(record) if index < record.mod_revision => return Ok(()),
         // The key has not changed since `index`, so skip to the current revision. This works even
         // if the history at `index` has been compacted.
-        Some(_) => index.max(now),
+        Some(_) => index.max(revision_now),
         None => index,
     };
     let mut watch = Watch::from(range, EventId { revision: after.saturating_add(1), number: 0 });
@@ -142,16 +144,17 @@ pub async fn wait_for_change(
     {
         if watch.next().revision <= serving.store.revision() {
             tokio::task::yield_now().await;
-        } else if tokio::time::timeout_at((begin + wait).into(), open.changed()).await.is_err() {
+        } else if tokio::time::timeout_at((started_at + wait).into(), open.changed()).await.is_err()
+        {
             break;
         }
     }
     context.api.shared.check_token(context.access.as_deref())?;
-    context.deadline += begin.elapsed();
+    context.deadline += started_at.elapsed();
     Ok(())
 }
 
-/// The cluster that owns the keys of a watch, if it is another one.
+/// The redirect to the cluster that owns the keys of a watch, if that is another cluster.
 fn redirect(serving: &Serving, range: &KeyRange) -> Option<Moved> {
     serving.store.ownership()?.redirect(routing_key(range)?)
 }
@@ -167,10 +170,12 @@ fn moved_problem(serving: &Serving, range: &KeyRange) -> Box<Problem> {
 struct Events {
     api: Arc<HttpApi>,
     access: Option<Arc<Access>>,
+    /// The registration with this node, which wakes the stream when one of its keys changes.
     open: OpenWatch,
+    /// The range of keys, and the position in the store's history.
     watch: Watch,
     /// Events that were read and not sent yet.
-    ready: VecDeque<Event>,
+    unsent: VecDeque<Event>,
     with_previous: bool,
     encoding: ValueEncoding,
     /// Whether `next` has been called yet.
@@ -185,7 +190,7 @@ impl Events {
         // The connection has taken the previous event, so release that event's memory.
         self.memory = None;
         // Send a first message at once, so that the client has a position to resume from.
-        if !std::mem::replace(&mut self.has_begun, true) && self.ready.is_empty() {
+        if !std::mem::replace(&mut self.has_begun, true) && self.unsent.is_empty() {
             return Some((self.progress(), Some(self)));
         }
         let progress_at = Instant::now() + PROGRESS_INTERVAL;
@@ -193,13 +198,13 @@ impl Events {
             if self.api.shared.check_token(self.access.as_deref()).is_err() {
                 return None;
             }
-            if let Some(event) = self.ready.pop_front() {
+            if let Some(event) = self.unsent.pop_front() {
                 return Some((self.render(&event).await, Some(self)));
             }
             let serving = self.open.node().serving()?;
             let store = &serving.store;
             match self.open.read(&mut self.watch, store) {
-                Ok(events) if !events.is_empty() => self.ready = events.into(),
+                Ok(events) if !events.is_empty() => self.unsent = events.into(),
                 // Report progress even if changes to other keys keep waking this watch.
                 Ok(_) if progress_at <= Instant::now() => {
                     return Some((self.progress(), Some(self)));
@@ -225,7 +230,8 @@ impl Events {
         }
     }
 
-    /// Converts a change to a server-sent event. First waits until memory can be reserved for it.
+    /// Converts a change to a server-sent event. First waits until memory can be reserved for the
+    /// event.
     async fn render(&mut self, event: &Event) -> sse::Event {
         let length = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
         let bytes = length(&event.record) + length(&event.previous);
@@ -241,8 +247,8 @@ impl Events {
         sse::Event::default().id(event.id.to_string()).event(kind).data(data)
     }
 
-    /// Tells the client the revision up to which it has seen everything. The client can resume from
-    /// that revision.
+    /// Tells the client the revision up to which the client has received all events. The client can
+    /// resume from that revision.
     fn progress(&self) -> sse::Event {
         let data = json!({ "revision": self.watch.next().revision.saturating_sub(1) }).to_string();
         sse::Event::default().id(self.position()).event("progress").data(data)

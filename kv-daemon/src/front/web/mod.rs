@@ -62,7 +62,7 @@ mod tests {
         assert!(bytes < 80_000, "{bytes} bytes");
     }
 
-    /// Not every browser enforces Trusted Types.
+    /// Not every browser enforces Trusted Types, so the scripts must avoid these functions anyway.
     #[test]
     fn no_script_parses_text_as_html() {
         for file in FILES {

@@ -29,7 +29,7 @@ pub fn replace_ids(line: &str) -> Cow<'_, str> {
 
 fn replace<'a>(line: &str, name_of: impl Fn(&str) -> Option<&'a str>) -> Cow<'_, str> {
     let is_in_word = |c: char| c.is_alphanumeric() || "_-.".contains(c);
-    let (mut replaced, mut copied) = (String::new(), 0);
+    let (mut replaced, mut copied_up_to) = (String::new(), 0);
     let mut at = 0;
     for word in line.split_inclusive(|c| !is_in_word(c)) {
         let id = word.trim_end_matches(|c| !is_in_word(c));
@@ -37,15 +37,15 @@ fn replace<'a>(line: &str, name_of: impl Fn(&str) -> Option<&'a str>) -> Cow<'_,
             && !line[..at].ends_with('(')
             && let Some(name) = name_of(id)
         {
-            replaced += &line[copied..at];
+            replaced += &line[copied_up_to..at];
             replaced += name;
-            copied = at + id.len();
+            copied_up_to = at + id.len();
         }
         at += word.len();
     }
-    match copied {
+    match copied_up_to {
         0 => Cow::Borrowed(line),
-        _ => Cow::Owned(replaced + &line[copied..]),
+        _ => Cow::Owned(replaced + &line[copied_up_to..]),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use kv_cli::svg::{Anchor, Svg, WIDTH, grouped, round_step};
+use kv_cli::svg::{Anchor, Svg, WIDTH, grid_step, with_commas};
 
 use super::writers::Sample;
 use super::{Share, quantile};
@@ -14,13 +14,13 @@ const RIGHT: f64 = WIDTH - 20.0;
 /// The number of points on each line of the timeline chart.
 const POINTS: u32 = 60;
 
-/// Draws one bar per map change, showing the fraction of keys it copied. A line marks the ideal
-/// fraction.
+/// Draws one bar per map change, showing the fraction of keys that the change copied. A line marks
+/// the ideal fraction.
 pub fn shares(shares: &[Share], keys: usize) -> String {
     let text = format!(
         "{} keys. The line is the least that an even spread needs. A key that is written while it \
          moves may be copied twice.",
-        grouped(keys as u64)
+        with_commas(keys as u64)
     );
     let mut svg = svg_with_title(380.0, "The share of the keys that a change copies", &text);
     let highest = shares.iter().map(|it| it.copied.max(it.ideal)).fold(0.0, f64::max);
@@ -43,9 +43,9 @@ pub fn shares(shares: &[Share], keys: usize) -> String {
 pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: usize) -> String {
     let text = format!(
         "{} keys. The slots moved in the shaded {:.1} s. None of the {} writes failed.",
-        grouped(keys as u64),
+        with_commas(keys as u64),
         (span.end - span.start).as_secs_f64(),
-        grouped(samples.len() as u64)
+        with_commas(samples.len() as u64)
     );
     let mut svg = svg_with_title(520.0, "Writes while three clusters become four", &text);
     let x_of = |time: Duration| LEFT + (RIGHT - LEFT) * time.div_duration_f64(end);
@@ -65,8 +65,9 @@ pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: 
     });
     let [moving, staying] = [true, false].map(|moves| {
         series(&|time| {
-            let chosen = samples.iter().filter(|it| it.moves == moves && time.contains(&it.start));
-            let mut latencies: Vec<Duration> = chosen.map(|it| it.latency).collect();
+            let selected_samples =
+                samples.iter().filter(|it| it.is_moving_key == moves && time.contains(&it.start));
+            let mut latencies: Vec<Duration> = selected_samples.map(|it| it.latency).collect();
             latencies.sort();
             (!latencies.is_empty()).then(|| 1000.0 * quantile(&latencies, 0.99).as_secs_f64())
         })
@@ -78,15 +79,15 @@ pub fn timeline(samples: &[Sample], span: Range<Duration>, end: Duration, keys: 
     let time_axis = lower.end + 20.0;
     draw_lines(&mut svg, upper, "", &[("c", rates)]);
     draw_lines(&mut svg, lower, " ms", &[("b", staying), ("a", moving)]);
-    for second in (0..=end.as_secs()).step_by(round_step(end.as_secs_f64() / 12.0) as usize) {
+    for second in (0..=end.as_secs()).step_by(grid_step(end.as_secs_f64() / 12.0) as usize) {
         let x = x_of(Duration::from_secs(second));
         svg.text("soft", Anchor::Middle, x, time_axis, format!("{second} s"));
     }
     svg.finish()
 }
 
-/// Draws a histogram of how long moves paused writes. Each bucket is (upper bound in seconds,
-/// count).
+/// Draws a histogram of how long writes were paused by slot moves. Each bucket is (upper bound in
+/// seconds, count).
 pub fn pauses(buckets: &[(f64, u64)]) -> String {
     let moves: u64 = buckets.iter().map(|(_, count)| count).sum();
     let text = format!(
@@ -139,7 +140,7 @@ fn value_axis(
 ) -> impl Fn(f64) -> f64 + use<> {
     let axis_max = 1.1 * highest;
     let y_of = move |value: f64| plot.end - (plot.end - plot.start) * value / axis_max;
-    let step = round_step(axis_max / 5.0);
+    let step = grid_step(axis_max / 5.0);
     for line in 0..=(axis_max / step) as u32 {
         let value = f64::from(line) * step;
         svg.line(
@@ -147,7 +148,7 @@ fn value_axis(
             (LEFT, y_of(value)),
             (RIGHT, y_of(value)),
         );
-        let label = format!("{}{unit}", grouped(value as u64));
+        let label = format!("{}{unit}", with_commas(value as u64));
         svg.text("soft", Anchor::End, LEFT - 8.0, y_of(value) + 4.0, label);
     }
     y_of

@@ -1,6 +1,6 @@
 //! Measures adding a fourth cluster to three that hold data, while clients write through the client
-//! library. It prints how long that takes, and what the clients notice. It checks only that no
-//! write fails and no key is lost.
+//! library. The test prints how long the rebalancing takes, and the rate and latency of writes. It
+//! checks only that no write fails and no key is lost.
 //!
 //! `MOVE_KEYS=1000000 cargo test --release -p kv-daemon --test integration carp_rebalance --
 //! --nocapture` runs it with a million keys of 256 bytes. The environment variables are:
@@ -64,13 +64,13 @@ fn a_fourth_cluster_is_added_while_clients_write() {
     let add = Change::Add(array.member(3));
     let (first_map, planned) = (array.shard_map(), array.map_after(add.clone()));
 
-    let baseline = Duration::from_secs(if keys < 100_000 { 1 } else { 5 });
+    let baseline_duration = Duration::from_secs(if keys < 100_000 { 1 } else { 5 });
     let writers = Writers::start(&array, &planned, keys);
-    std::thread::sleep(baseline);
+    std::thread::sleep(baseline_duration);
     let begin = writers.now();
     let halfway_map = rebalance(&array, add);
     let span = begin..writers.now();
-    std::thread::sleep(baseline);
+    std::thread::sleep(baseline_duration);
     let end = writers.now();
     let samples = writers.stop(&array);
     array.wait_key_count(keys as u64);
@@ -86,7 +86,7 @@ fn a_fourth_cluster_is_added_while_clients_write() {
         copied_bytes as f64 / 1e6
     );
     // Skip the first fifth of the baseline period, in which the connections are opened.
-    report(&samples, baseline / 5..span.start, span.clone(), span.end..end);
+    report(&samples, baseline_duration / 5..span.start, span.clone(), span.end..end);
     let counts = pauses.iter().filter(|(_, count)| *count != 0);
     let counts = counts.map(|(bound, count)| format!("{count} up to {} ms", 1000.0 * bound));
     println!("pauses: {}", Vec::from_iter(counts).join(", "));
@@ -112,7 +112,7 @@ fn a_fourth_cluster_is_added_while_clients_write() {
     array.wait_key_count(keys as u64);
 }
 
-/// Writes every key once. `kv bench` does this before it measures reads.
+/// Writes every key once. This runs a short `kv bench` of reads, which first writes all keys.
 fn fill(array: &Array, keys: usize) {
     let (count, size) = (keys.to_string(), VALUE_BYTES.to_string());
     let size_args = ["--keys", &count, "--size", &size];
@@ -142,6 +142,7 @@ fn rebalance(array: &Array, change: Change) -> ShardMap {
     halfway
 }
 
+/// Makes a change, waits for its moves, and measures which fraction of the keys was copied.
 fn share(array: &Array, keys: usize, name: &'static str, change: Change, ideal: f64) -> Share {
     let (before, _) = imported_totals(array);
     array.change(change);
@@ -155,22 +156,22 @@ fn imported_totals(array: &Array) -> (u64, u64) {
     (keys, progress.reports().map(|report| report.imported_bytes).sum())
 }
 
-/// The histogram of how long the moves to a cluster paused writes: the upper bound of each bucket
-/// in seconds, and the number of pauses in it.
+/// The histogram of how long writes were paused by the moves to a cluster: the upper bound of each
+/// bucket in seconds, and the number of pauses in it.
 fn pauses(cluster: &Cluster) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> = Vec::new();
     for port in cluster.ports() {
         let metrics = send_once(port, &Request::get("/metrics")).unwrap();
         let lines = metrics.text().lines();
         let lines = lines.filter_map(|it| it.strip_prefix("kv_carp_pause_seconds_bucket{le=\""));
-        let mut below = 0;
+        let mut previous_cumulative = 0;
         for (at, line) in lines.enumerate() {
             let (bound, count) = line.split_once("\"} ").unwrap();
             if buckets.len() == at {
                 buckets.push((bound.parse().unwrap(), 0));
             }
             let count: u64 = count.parse().unwrap();
-            buckets[at].1 += count - std::mem::replace(&mut below, count);
+            buckets[at].1 += count - std::mem::replace(&mut previous_cumulative, count);
         }
     }
     assert!(buckets.iter().any(|(_, count)| *count != 0), "the metrics have no pause");
@@ -192,7 +193,8 @@ fn report(
         let percent = 100.0 * rate(span) / rate(&before);
         println!("{name}: {:.0} writes/s ({percent:.0} %)", rate(span));
         for (keys, moves) in [("keys that move", true), ("keys that stay", false)] {
-            let chosen = samples.iter().filter(|it| it.moves == moves && span.contains(&it.start));
+            let chosen =
+                samples.iter().filter(|it| it.is_moving_key == moves && span.contains(&it.start));
             let mut latencies: Vec<Duration> = chosen.map(|it| it.latency).collect();
             latencies.sort();
             let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|it| quantile(&latencies, it));

@@ -22,7 +22,7 @@ pub struct Sample {
     pub start: Duration,
     pub latency: Duration,
     /// Whether its key is one of those that move at some time during the rebalancing.
-    pub moves: bool,
+    pub is_moving_key: bool,
 }
 
 /// A running load. It stops when it is dropped.
@@ -33,25 +33,25 @@ pub struct Writers {
 
 struct Shared {
     client: Client,
-    planned: ShardMap,
+    planned_map: ShardMap,
     keys: usize,
-    origin: Instant,
+    started_at: Instant,
     stop: AtomicBool,
     samples: Mutex<Vec<Sample>>,
 }
 
 impl Writers {
-    /// Starts to overwrite the `keys` keys that `kv bench` has created. The map `planned` says
+    /// Starts to overwrite the `keys` keys that `kv bench` has created. The map `planned_map` says
     /// which of them will move.
-    pub fn start(array: &Array, planned: &ShardMap, keys: usize) -> Writers {
-        // Turn off `repeat_writes`: it makes the clusters store each answer for deduplication, and
-        // they have no room for so many.
-        let settings = Settings { repeat_writes: false, ..array.client.settings().clone() };
+    pub fn start(array: &Array, planned_map: &ShardMap, keys: usize) -> Writers {
+        // Turn off `idempotent_writes`: with it, the clusters store each answer for deduplication,
+        // and this load would produce more answers than they have room for.
+        let settings = Settings { idempotent_writes: false, ..array.client.settings().clone() };
         let shared = Arc::new(Shared {
             client: Client::new(settings),
-            planned: planned.clone(),
+            planned_map: planned_map.clone(),
             keys,
-            origin: Instant::now(),
+            started_at: Instant::now(),
             stop: AtomicBool::new(false),
             samples: Mutex::default(),
         });
@@ -70,7 +70,7 @@ impl Writers {
 
     /// The time since the start of the load.
     pub fn now(&self) -> Duration {
-        self.shared.origin.elapsed()
+        self.shared.started_at.elapsed()
     }
 
     /// Waits for the writes that have begun, and returns the samples of all writes.
@@ -93,7 +93,7 @@ impl Shared {
     async fn write_back_to_back(self: Arc<Shared>, number: usize) {
         let mut random = Random::new(number as u64);
         while !self.stop.load(Ordering::Relaxed) {
-            Arc::clone(&self).write(random.below(self.keys), self.origin.elapsed()).await;
+            Arc::clone(&self).write(random.below(self.keys), self.started_at.elapsed()).await;
         }
     }
 
@@ -103,7 +103,7 @@ impl Shared {
         let (mut random, mut writes) = (Random::new(0), JoinSet::new());
         for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
             let due = Duration::from_secs(number) / rate as u32;
-            std::thread::sleep(due.saturating_sub(self.origin.elapsed()));
+            std::thread::sleep(due.saturating_sub(self.started_at.elapsed()));
             writes.spawn(Arc::clone(&self).write(random.below(self.keys), due));
             while let Some(ended) = writes.try_join_next() {
                 ended.expect("no write has failed");
@@ -116,10 +116,10 @@ impl Shared {
         let (key, value) =
             (format!("bench/{number:010}"), Bytes::from_static(&[b'x'; VALUE_BYTES]));
         let put = self.client.put(key.as_bytes(), value, Precondition::Always).await;
-        let latency = self.origin.elapsed() - start;
+        let latency = self.started_at.elapsed() - start;
         let put = put.unwrap_or_else(|error| panic!("{key}: {error:?}"));
         assert!(!put.created, "{key} was lost");
-        let moves = is_moving(&self.planned, &key);
-        self.samples.lock().unwrap().push(Sample { start, latency, moves });
+        let is_moving_key = is_moving(&self.planned_map, &key);
+        self.samples.lock().unwrap().push(Sample { start, latency, is_moving_key });
     }
 }

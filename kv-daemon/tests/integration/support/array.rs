@@ -1,5 +1,6 @@
-//! Runs several clusters that share a shard map, and spare clusters that can be added to it.
-//! Together they are called an array, as in CARP (Cache Array Routing Protocol).
+//! Runs several clusters that share a shard map, and spare clusters that can be added to the map.
+//! The map assigns each slot (a group of keys with the same hash) to one cluster. Together they are
+//! called an array, as in CARP (Cache Array Routing Protocol).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub struct Shape {
     /// `--cluster-name`, except for the cluster at index 0.
     pub spares: usize,
     pub nodes_per_cluster: usize,
-    /// The map has `2^slot_bits` slots. Up to 256 slots move together.
+    /// The map has `2^slot_bits` slots. Slots move in groups of up to 256.
     pub slot_bits: u8,
 }
 
@@ -44,8 +45,8 @@ impl Array {
         Array::start_with(shape, |_| {})
     }
 
-    /// Starts the clusters, and waits until every node of a member has the map. `adjust` is called
-    /// for each node before it starts.
+    /// Starts the clusters, and waits until every node of each cluster in the map has that map.
+    /// `adjust` is called for each node before it starts.
     pub fn start_with(shape: Shape, adjust: impl Fn(&mut Setup)) -> Array {
         let prepare = |_| Cluster::prepare(shape.nodes_per_cluster, &[]);
         let clusters: Vec<Cluster> = (0..shape.members + shape.spares).map(prepare).collect();
@@ -116,8 +117,8 @@ impl Array {
             let value: Vec<u8> = key.bytes().cycle().take(value_bytes).collect();
             self.client.put(key.as_bytes(), value, Precondition::Always).await.unwrap();
         };
-        for some in keys.chunks(20) {
-            self.runtime.block_on(join_all(some.iter().map(put)));
+        for batch in keys.chunks(20) {
+            self.runtime.block_on(join_all(batch.iter().map(put)));
         }
     }
 
@@ -133,10 +134,11 @@ impl Array {
         map
     }
 
-    /// Makes a change, without waiting for the moves. Returns the epoch of the changed map.
+    /// Makes a change, without waiting for the moves. Returns the epoch (version number) of the
+    /// changed map.
     pub fn begin(&self, change: MapChange) -> u64 {
-        let made = self.runtime.block_on(self.client.change_shard_map(&change));
-        made.unwrap_or_else(|error| panic!("{change:?}: {error}")).epoch
+        let result = self.runtime.block_on(self.client.change_shard_map(&change));
+        result.unwrap_or_else(|error| panic!("{change:?}: {error}")).epoch
     }
 
     /// Changes the members, and waits until the slots have moved.
@@ -183,5 +185,5 @@ pub fn moving_key(map: &ShardMap, prefix: &str) -> String {
 
 fn new_client(ports: &[u16]) -> Client {
     let servers = ports.iter().map(|port| kv_client::ServerUrl::local(*port)).collect();
-    Client::new(Settings { timeout: TIMEOUT, repeat_writes: true, ..Settings::new(servers) })
+    Client::new(Settings { timeout: TIMEOUT, idempotent_writes: true, ..Settings::new(servers) })
 }

@@ -1,6 +1,6 @@
-//! Drives a headless Chromium with the DevTools protocol. It uses two pipes, which carry JSON
-//! messages that each end with a zero byte. Clicks and keys are real input events, so a hidden
-//! element cannot be clicked.
+//! Drives a headless Chromium with the DevTools protocol. The protocol runs over two pipes, which
+//! carry JSON messages that each end with a zero byte. Clicks and keys are real input events, so a
+//! hidden element cannot be clicked.
 //!
 //! The environment variable `CHROMIUM` names the program, if it is not `chromium`. With `UPDATE=1`,
 //! the screenshots in `docs/web` are written again.
@@ -45,7 +45,7 @@ pub struct Tab<'a> {
 
 impl Browser {
     /// Returns `None` if Chromium is not installed, and the caller skips its test. With `NO_SKIPS`
-    /// set (as in `.ci/run`), that panics instead.
+    /// set (as in `.ci/run`), this function panics instead.
     pub fn start() -> Option<Browser> {
         let program = std::env::var("CHROMIUM").unwrap_or_else(|_| "chromium".to_owned());
         if !Command::new(&program).arg("--version").output().is_ok_and(|it| it.status.success()) {
@@ -106,6 +106,7 @@ impl Browser {
     /// Fails if a console has an error or a warning. Chromium reports every refused request as an
     /// error, so network errors that contain one of the `expected` strings are ignored.
     pub fn assert_clean_console(&self, expected: &[&str]) {
+        // Console messages are collected only during a call, so make one to get the latest.
         self.call(&Value::Null, "Browser.getVersion", json!({}));
         let mut lines = self.console.take();
         lines.retain(|line| {

@@ -1,5 +1,6 @@
 //! Clients that read and write the same keys through the client library as fast as they can, while
-//! a test moves slots. Unlike in `load.rs`, no request may fail.
+//! a test moves slots (groups of keys) between clusters. Unlike in `load.rs`, a failed request
+//! fails the test.
 //!
 //! Each cluster counts its own revisions, and keys move between clusters. So each key has a history
 //! of its own, which is checked as if it were a store with only this key.
@@ -19,7 +20,7 @@ use super::array::Array;
 use super::random::Random;
 use super::{load, wait_until};
 
-/// The number of keys. A change of the members moves about a quarter of them.
+/// The number of keys. Adding or removing a cluster moves about a quarter of the keys.
 pub const KEYS: usize = 48;
 
 /// All keys of the load begin with this.
@@ -52,9 +53,9 @@ impl ClientLoad {
             answered: AtomicUsize::new(0),
             histories: (0..KEYS).map(|_| Mutex::default()).collect(),
         });
-        let libraries: Vec<Client> = (0..clients.div_ceil(2)).map(|_| array.new_client()).collect();
+        let handles: Vec<Client> = (0..clients.div_ceil(2)).map(|_| array.new_client()).collect();
         let start = |number: usize| {
-            array.runtime.spawn(Arc::clone(&shared).run(libraries[number / 2].clone(), number))
+            array.runtime.spawn(Arc::clone(&shared).run(handles[number / 2].clone(), number))
         };
         let load = ClientLoad { clients: (0..clients).map(start).collect(), shared };
         load.wait_answers();
@@ -81,8 +82,8 @@ impl ClientLoad {
         let versions = (0..KEYS).map(|number| {
             let last = array.runtime.block_on(self.shared.get(&array.client, reader, number));
             let history = self.shared.histories[number].lock().unwrap();
-            if let Err(found) = load::check(&history) {
-                panic!("{}", found.explain(&history));
+            if let Err(inconsistency) = load::check(&history) {
+                panic!("{}", inconsistency.explain(&history));
             }
             let Answer::Got { record, .. } = last else { unreachable!("a read gets a record") };
             record.map_or(0, |record| record.version)
@@ -99,6 +100,7 @@ impl Shared {
         let mut random = Random::new(me as u64);
         while !self.stop.load(Ordering::Relaxed) {
             let (number, kind) = (random.below(KEYS), random.below(3));
+            // `kind` is 0 for an unconditional write, 1 for a read, and 2 for a compare-and-swap.
             let mut precondition = Precondition::Always;
             if kind != 0 {
                 let Answer::Got { record, .. } = self.get(&client, me, number).await else {
@@ -163,7 +165,8 @@ impl Shared {
         let id = history.lock().unwrap().begin(self.now(), me as u32, request);
         let answer = answer.await.unwrap_or_else(|error| panic!("{}: {error:?}", key(number)));
         let mut history = history.lock().unwrap();
-        // As in `load`, the time of the answer stands in for the index in the log.
+        // Clients do not learn the log index of a request, so the time of the answer is used
+        // instead.
         let now = self.now();
         history.end(now, id, Ending::Answered { answer: answer.clone(), at: Index(now.0).into() });
         self.answered.fetch_add(1, Ordering::Relaxed);

@@ -36,7 +36,7 @@ pub struct Health {
     pub leader: Option<String>,
     pub cluster: Option<String>,
     pub term: u64,
-    /// The index of the last committed entry that the node knows.
+    /// The highest index that the node knows to be committed.
     pub commit_index: u64,
     /// The index of the last applied entry.
     pub applied_index: u64,

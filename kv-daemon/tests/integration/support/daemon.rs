@@ -19,7 +19,8 @@ pub struct Setup {
     pub name: String,
     pub port: u16,
     pub peers: Vec<String>,
-    /// `--data-dir`. The output goes to `<data>.stderr` and `<data>.stdout` beside it.
+    /// The data directory (`--data-dir`). The output of the process goes to the files
+    /// `<data>.stderr` and `<data>.stdout`.
     pub data: PathBuf,
     pub flags: Vec<String>,
     /// The build of `kv-daemon` to run.

@@ -28,7 +28,7 @@ impl ReceivedRequest {
 
 /// The reaction of the fake server to a request.
 pub enum Reaction {
-    /// Status, header lines, body.
+    /// Sends a response with this status, these header lines and this body.
     Answer(u16, Vec<String>, String),
     /// Like `Answer`, but then closes the connection without a `Connection: close` header.
     AnswerAndClose(u16, Vec<String>, String),
@@ -43,13 +43,13 @@ pub fn answer(status: u16, body: impl Into<String>) -> Reaction {
     Reaction::Answer(status, Vec::new(), body.into())
 }
 
-/// The answer to a `PUT`.
-pub fn put_answer() -> Reaction {
+/// A successful response to a `PUT` that created a key.
+pub fn put_succeeded() -> Reaction {
     answer(201, r#"{"key":"k","revision":7,"version":1,"created":true}"#)
 }
 
-/// The answer to a `GET` of a key.
-pub fn get_answer(value: &str) -> Reaction {
+/// A successful response to a `GET` of a key with this value.
+pub fn get_succeeded(value: &str) -> Reaction {
     let headers = ["etag: \"7\"", "kv-create-revision: 1", "kv-version: 3"];
     Reaction::Answer(200, headers.map(str::to_owned).to_vec(), value.to_owned())
 }
@@ -135,7 +135,7 @@ fn receive(client: &mut Connection, connection: usize) -> Option<ReceivedRequest
     Some(ReceivedRequest { target: words.next()?.to_owned(), headers, connection })
 }
 
-/// The address of a closed port.
+/// An address at which nothing listens: the port is bound and released at once.
 pub fn closed_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address")
 }

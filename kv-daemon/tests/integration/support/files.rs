@@ -34,7 +34,7 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Finds the only position of these bytes in the log of this data directory.
+/// Finds these bytes in the log of this data directory. Panics unless they occur exactly once.
 pub fn find_in_log(data: &Path, bytes: &[u8]) -> FilePosition {
     let mut found = Vec::new();
     for (file, content) in contents(&data.join("wal")) {

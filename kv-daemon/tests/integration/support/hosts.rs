@@ -45,8 +45,8 @@ impl Hosts {
             ip(&format!("-n {switch} link set port{i} master br0 up"))?;
             ip(&format!("-n {host} addr add {address}/24 dev eth0"))?;
             ip(&format!("-n {host} link set eth0 up"))?;
-            // Static ARP entries: after a disconnection, resolving the address again would take
-            // seconds.
+            // Use static ARP entries, because after a disconnection, resolving the address again
+            // would take seconds.
             for other in (0..count).filter(|other| *other != i) {
                 hosts.set_arp_entry(i, other, &mac(other))?;
             }

@@ -35,7 +35,7 @@ pub struct Response {
 pub enum Failed {
     /// There was no connection, so nothing was sent.
     NothingSent(io::Error),
-    /// The connection failed or timed out after part of the request may have been sent.
+    /// The connection failed or timed out after it was opened, so the request might have been sent.
     Broken(io::Error),
 }
 
@@ -85,7 +85,7 @@ impl Connection {
     /// Sends a request and reads its response.
     ///
     /// The server's own time limit of 5 s can be too short on a busy machine. So requests for keys
-    /// and for shard maps get `timeout=100s`, unless they have another `timeout`.
+    /// and for shard maps get `timeout=100s`, unless they already have a `timeout` parameter.
     pub fn call(&mut self, request: &Request<'_>) -> io::Result<Response> {
         let Request { method, target, headers, body } = request;
         let takes_timeout = target.starts_with("/kv") || target.starts_with("/carp");

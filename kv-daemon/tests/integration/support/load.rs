@@ -127,8 +127,8 @@ impl Load {
         let is_write = |it: &&Operation| it.request.is_write() && it.answered().is_some();
         let writes = operations.iter().filter(is_write).count();
         println!("{} operations, {writes} writes answered", operations.len());
-        if let Err(found) = check(&history) {
-            panic!("{}", found.explain(&history));
+        if let Err(inconsistency) = check(&history) {
+            panic!("{}", inconsistency.explain(&history));
         }
     }
 }
@@ -207,6 +207,7 @@ impl Client {
         }
     }
 
+    /// Reads a key. Returns whether the read was answered.
     fn get(&mut self, port: u16, key: usize) -> bool {
         let request = Request::Get {
             key: format!("load/{key}").into(),
@@ -214,10 +215,11 @@ impl Client {
             level: ReadLevel::Linearizable,
         };
         let target = format!("/kv/load/{key}?timeout=5s");
-        self.record(port, key, request, &http::Request::get(&target), get_answer)
+        self.record(port, key, request, &http::Request::get(&target), parse_get_response)
     }
 
-    /// Writes a value that no other request writes. The value has a random length.
+    /// Writes a value that no other request writes. The value has a random length. Returns whether
+    /// the write was answered.
     fn put(&mut self, port: u16, key: usize, condition: Condition) -> bool {
         let head = format!("{} {:?} ", self.number, self.shared.now());
         let length = head.len() + self.random.below(1500);
@@ -234,7 +236,7 @@ impl Client {
         let sent = http::Request::put(&target, &value).with(&headers);
         let request =
             Request::Put { key: format!("load/{key}").into(), value: value.clone(), condition };
-        self.record(port, key, request, &sent, put_answer)
+        self.record(port, key, request, &sent, parse_put_response)
     }
 
     /// Sends a request and records it with its answer. Returns whether there was an answer.
@@ -262,7 +264,7 @@ impl Client {
         let now = shared.now();
         let ending = match answer {
             // Clients do not learn the log index of their requests. So the time of the answer is
-            // used instead. Like the index, it places a request after all requests that were
+            // used instead. Like the index, that time orders a request after all requests that were
             // answered before it began.
             Ok(answer) => Ending::Answered { answer, at: Index(now.0).into() },
             Err(outcome) => Ending::Failed { outcome: Some(outcome) },
@@ -272,12 +274,12 @@ impl Client {
     }
 }
 
-/// Parses the response to a `PUT`. For a failed write, the error says whether the write may have
+/// Parses the response to a `PUT`. For a failed write, the error says whether the write might have
 /// been applied.
 ///
 /// # Panics
 /// If the server reports a failure without an outcome.
-pub fn put_answer(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
+pub fn parse_put_response(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
     let response = response.map_err(outcome_of_failure)?;
     let json = response.json();
     let number = |name: &str| json[name].as_u64().unwrap_or_else(|| panic!("{name}: {json}"));
@@ -297,7 +299,7 @@ pub fn put_answer(response: Result<Response, Failed>) -> Result<Answer, Outcome>
     }
 }
 
-fn get_answer(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
+fn parse_get_response(response: Result<Response, Failed>) -> Result<Answer, Outcome> {
     let response = response.map_err(outcome_of_failure)?;
     let number = |name: &str| {
         let text = response.header(name).trim_matches('"');

@@ -10,7 +10,7 @@ use super::wait_until;
 impl Cluster {
     /// Prepares `nodes` nodes and starts only the first, as a single-node cluster. The other nodes
     /// are set up to join that cluster when they are started.
-    pub fn start_one_of(nodes: usize) -> Cluster {
+    pub fn start_only_first(nodes: usize) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, &[]);
         for i in 1..nodes {
             cluster.join_through(i, 0);
@@ -37,7 +37,8 @@ impl Cluster {
         response.json().as_array().cloned().unwrap_or_default()
     }
 
-    /// Waits until exactly these nodes are members, and all of them vote and serve.
+    /// Waits until exactly these nodes are members, and all of them are voters and ready for
+    /// requests.
     pub fn wait_voters(&mut self, voters: &[usize]) {
         let mut wanted: Vec<String> = voters.iter().map(|i| self.name(*i).to_owned()).collect();
         wanted.sort();

@@ -47,7 +47,7 @@ pub struct FakeCore {
     pub received: Mutex<Vec<Message>>,
     /// When set, the next sync blocks until the sender of this channel is dropped.
     pub held_sync: Mutex<Option<Receiver<()>>>,
-    /// The peers reported as gone.
+    /// The peers that the transport has reported as down.
     pub down: Mutex<Vec<NodeId>>,
 }
 
@@ -59,14 +59,14 @@ pub struct FakeService {
     hold: Mutex<Option<Arc<Notify>>>,
 }
 
-/// A listener for each node. They are opened before any node starts, because every node must know
-/// all addresses.
+/// A listener for each node. The listeners are opened before any node starts, because every node
+/// must know all addresses.
 pub fn listeners(count: usize) -> Vec<TcpListener> {
     (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect()
 }
 
 /// A membership with one voter per listener: `node1`, `node2`, and so on. The host name is
-/// `localhost`, which may resolve to several addresses (IPv4 and IPv6), although the nodes listen
+/// `localhost`, which might resolve to several addresses (IPv4 and IPv6), although the nodes listen
 /// only on 127.0.0.1.
 pub fn membership_at(listeners: &[TcpListener]) -> Membership {
     let member = |(at, listener): (usize, &TcpListener)| {

@@ -1,10 +1,10 @@
-//! Tracks the addresses of the other nodes. The membership lists them, but may be out of date: this
-//! node may lag behind, or another node may have moved.
+//! Tracks the addresses of the other nodes. The membership lists them, but it can be out of date:
+//! this node might lag behind, or another node might have moved.
 //!
 //! So a node that does not hear from its peers *calls* them: it sends a hello request with its own
 //! identity and address. The leader calls members that are silent, and a node without a leader
 //! calls every address it knows. This has three effects:
-//! - a node learns the address of a leader or candidate that is not in its log yet;
+//! - a node learns the address of a leader or candidate that its membership does not list yet;
 //! - a node that has moved is found, and the leader records its new address;
 //! - a node that has lost its disk learns that a cluster expects it, and forms no new cluster.
 
@@ -27,7 +27,7 @@ use crate::types::{ClusterId, NodeId};
 /// between two calls and form a new cluster. For the same reason, a call never waits for an earlier
 /// call to finish.
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
-/// How many calls to one address may be in progress. Each has a thread.
+/// The limit on calls in progress to one address. Each call has a thread.
 const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// How many addresses are remembered. Removed members count too.
 const REPORTED_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
@@ -44,18 +44,18 @@ pub(super) struct ReportedAddresses {
 struct ReportedAddress {
     id: NodeId,
     address: String,
-    /// The node's address in the membership when `address` was reported. If the membership has a
-    /// different address later, that address is newer and takes precedence.
+    /// The address that the membership listed for this node when `address` was reported. If the
+    /// membership lists another one now, that one is newer than the report and takes precedence.
     listed: Option<String>,
 }
 
 impl ReportedAddresses {
     pub(super) fn address_of(&self, id: NodeId, membership: &Membership) -> Option<String> {
         let listed = membership.member(id).map(|member| &member.address);
-        let is_current = |found: &&ReportedAddress| {
-            found.id == id && (listed.is_none() || listed == found.listed.as_ref())
+        let is_current = |report: &&ReportedAddress| {
+            report.id == id && (listed.is_none() || listed == report.listed.as_ref())
         };
-        self.nodes.iter().find(is_current).map(|found| &found.address).or(listed).cloned()
+        self.nodes.iter().find(is_current).map(|report| &report.address).or(listed).cloned()
     }
 }
 
@@ -65,7 +65,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let status = self.node.get().map(Handle::status);
         let listed = status.and_then(|it| Some(it.core.membership.member(id)?.address.clone()));
         let nodes = &mut lock(&self.reported).nodes;
-        nodes.retain(|found| found.id != id);
+        nodes.retain(|report| report.id != id);
         if REPORTED_ADDRESSES_MAX <= nodes.len() {
             nodes.remove(0);
         }
@@ -103,8 +103,8 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
             if call_at <= Instant::now() {
                 let is_silent =
                     |id| member.election_timeout <= status.core.silent_for(id, node.now());
-                if status.leads() {
-                    record_new_address(member, node, &status, is_silent);
+                if status.is_leader() {
+                    propose_address_change(member, node, &status, is_silent);
                 }
                 calls.retain(|(_, thread)| !thread.is_finished());
                 for (address, expects_member) in addresses_to_call(member, &status, is_silent) {
@@ -139,11 +139,11 @@ fn addresses_to_call<S: StateMachine, T: MemberTransport>(
     if leader.is_none() {
         addresses.extend(member.peers.iter().map(|peer| (peer.address.clone(), false)));
     }
-    let needs_call = |id: &NodeId| leader.is_none() || (status.leads() && is_silent(*id));
+    let needs_call = |id: &NodeId| leader.is_none() || (status.is_leader() && is_silent(*id));
     let others = membership.members().map(|(id, _)| id).filter(|id| *id != member.me.node_id);
-    let found = lock(&member.reported);
-    let missed = others.filter(needs_call).filter_map(|id| found.address_of(id, membership));
-    addresses.extend(missed.map(|address| (address, true)));
+    let reported = lock(&member.reported);
+    let to_call = others.filter(needs_call).filter_map(|id| reported.address_of(id, membership));
+    addresses.extend(to_call.map(|address| (address, true)));
     addresses
 }
 
@@ -160,7 +160,7 @@ fn call<S: StateMachine, T: MemberTransport>(
 }
 
 /// On the leader: updates the membership if a responsive member has moved to a new address.
-fn record_new_address<S: StateMachine, T: MemberTransport>(
+fn propose_address_change<S: StateMachine, T: MemberTransport>(
     member: &MemberNode<S, T>,
     node: &Handle<S>,
     status: &NodeStatus,
@@ -176,7 +176,8 @@ fn record_new_address<S: StateMachine, T: MemberTransport>(
     });
     if let Some((id, member)) = moved {
         let deadline = Some(Instant::now() + CHANGE_TIMEOUT);
-        // The calls must not wait for the result. If the change fails, the next round tries again.
+        // Do not wait for the result, because that would delay the calls to other nodes. If the
+        // change fails, the next round tries again.
         drop(node.change_membership(MembershipChange::Update { id, member }, deadline));
     }
 }

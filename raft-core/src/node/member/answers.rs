@@ -33,9 +33,10 @@ pub(super) fn answer<S: StateMachine, T: MemberTransport>(
         Request::Admit { node, votes, is_forwarded } => add(member, node, votes, is_forwarded),
         Request::Remove { leader, id } => remove(member, leader, id),
         Request::AppendCommands { leader, .. } => {
-            match as_leader(member, leader).map(|it| it.append_commands(commands)) {
+            match node_if_id(member, leader).map(|it| it.append_commands(commands)) {
                 Some(Ok(positions)) => Answer::Appended(positions),
-                // The sender takes this as an unknown outcome.
+                // The commands might have been appended. The sender treats `Refused` as an unknown
+                // outcome.
                 Some(Err(why)) => Answer::Refused(why.to_string()),
                 None => not_leader(member),
             }
@@ -79,11 +80,11 @@ fn add<S: StateMachine, T: MemberTransport>(
             let request = Request::Admit { node: new, votes, is_forwarded: true };
             let answer = member.ask_member(leader, &request, &[], CHANGE_ANSWER_TIMEOUT / 2);
             return answer.unwrap_or_else(|why| {
-                Answer::NotNow(format!("forwarding to the leader failed: {why}"))
+                Answer::TryLater(format!("forwarding to the leader failed: {why}"))
             });
         }
         _ => {
-            return Answer::NotNow(
+            return Answer::TryLater(
                 "the cluster has no leader: start a majority of its members".into(),
             );
         }
@@ -94,11 +95,11 @@ fn add<S: StateMachine, T: MemberTransport>(
         Ok(hello) => {
             return Answer::Refused(format!("the node at {address} is {}", hello.identity));
         }
-        Err(why) => return Answer::NotNow(format!("the leader cannot reach {address}: {why}")),
+        Err(why) => return Answer::TryLater(format!("the leader cannot reach {address}: {why}")),
     };
     let (status, now) = (node.status(), node.now());
     // Only the leader knows how long a member has been silent.
-    if !status.leads() {
+    if !status.is_leader() {
         return not_leader(member);
     }
     let silent_for = |id| status.core.silent_for(id, now);
@@ -109,7 +110,7 @@ fn add<S: StateMachine, T: MemberTransport>(
             }
             change(node, MembershipChange::Add { id, member, goal })
         }
-        Err(why) => Answer::NotNow(why),
+        Err(why) => Answer::TryLater(why),
     }
 }
 
@@ -119,15 +120,15 @@ pub(super) fn remove<S: StateMachine, T: MemberTransport>(
     leader: NodeId,
     id: NodeId,
 ) -> Answer {
-    let Some(node) = as_leader(member, leader) else { return not_leader(member) };
+    let Some(node) = node_if_id(member, leader) else { return not_leader(member) };
     let (began, asked_at) = (Instant::now(), node.now());
-    // Confirm that our membership is current: a newer leader may have added `id`.
+    // Confirm that our membership is current: a newer leader might have added `id`.
     if node.read_barrier(Some(began + CHANGE_TIMEOUT)).wait().is_err() {
         return not_leader(member);
     }
     loop {
         let status = node.status();
-        if !status.leads() {
+        if !status.is_leader() {
             return not_leader(member);
         }
         let has_answered = |id| status.has_answered_since(id, asked_at);
@@ -150,9 +151,10 @@ pub(super) fn remove<S: StateMachine, T: MemberTransport>(
         }
     }
     match change(node, MembershipChange::Remove(id)) {
-        // Only the joint membership is committed. The leader still has to commit the final one.
+        // So far only the joint membership (old and new voters) is committed. The leader still has
+        // to commit the membership without `id`.
         Answer::Done if node.status().core.committed_membership.contains(id) => {
-            Answer::NotNow("the removal is still in progress".to_owned())
+            Answer::TryLater("the removal is still in progress".to_owned())
         }
         answer => answer,
     }
@@ -165,16 +167,16 @@ fn change<S: StateMachine>(node: &Handle<S>, change: MembershipChange) -> Answer
         Err(MembershipFailure::Refused(
             why @ (InUse { .. } | TooMany { .. } | LastVoter | NoQuorum { .. }),
         )) => Answer::Refused(why.to_string()),
-        Err(why) => Answer::NotNow(why.to_string()),
+        Err(why) => Answer::TryLater(why.to_string()),
     }
 }
 
 /// Returns this node's handle if it is running and its id is `leader`. The sender sets `leader` to
 /// the node that it believes is the leader.
-fn as_leader<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
+fn node_if_id<S: StateMachine, T>(member: &MemberNode<S, T>, leader: NodeId) -> Option<&Handle<S>> {
     member.node.get().filter(|node| node.id() == leader)
 }
 
 fn not_leader<S: StateMachine, T>(member: &MemberNode<S, T>) -> Answer {
-    Answer::NotNow(format!("{} is not the leader", member.me))
+    Answer::TryLater(format!("{} is not the leader", member.me))
 }

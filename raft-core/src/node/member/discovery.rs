@@ -37,11 +37,11 @@ pub(super) fn begin(
     now: Time,
 ) -> Bootstrap {
     let (me, peers) = (me.clone(), peers.to_vec());
-    let listen =
+    let listen_for =
         options.form_after.unwrap_or(listen_time(options.node.config.election_timeout_min));
     let bootstrap = match options.discovery {
-        Discovery::Form(_) if peers.is_empty() => Bootstrap::alone(me, listen, VERSION, now),
-        Discovery::Form(_) => Bootstrap::new(me, peers, listen, VERSION, now),
+        Discovery::Form(_) if peers.is_empty() => Bootstrap::alone(me, listen_for, VERSION, now),
+        Discovery::Form(_) => Bootstrap::new(me, peers, listen_for, VERSION, now),
         Discovery::Join(_) | Discovery::JoinAsReader(_) => Bootstrap::join(me, peers, VERSION, now),
     };
     bootstrap.with_wording(Wording::OPTIONS)
@@ -64,12 +64,12 @@ pub(super) fn run<S: StateMachine, T: MemberTransport>(
         thread::Builder::new().name("member".to_owned()).spawn(run).map_err(OpenError::Thread)
     };
     let (mut ask_at, mut warn_at) = (Time(0), clock.now() + FIRST_WARNING_AFTER);
-    let give_up = clock.now() + options.join_timeout;
+    let give_up_at = clock.now() + options.join_timeout;
     loop {
         let (mut state, now) = (lock(bootstrap), clock.now());
         let questions = state.wake(now);
         match state.decision() {
-            BootstrapDecision::Wait(why) if give_up <= now => {
+            BootstrapDecision::Wait(why) if give_up_at <= now => {
                 return Err(OpenError::NoCluster(why.clone()));
             }
             BootstrapDecision::Wait(why) if warn_at <= now => {
@@ -117,7 +117,7 @@ fn request_admission<S: StateMachine, T: MemberTransport>(
     let request = Request::Admit { node: member.me.clone(), votes, is_forwarded: false };
     match member.ask(address, &request, &[], CHANGE_ANSWER_TIMEOUT) {
         Ok(Answer::Done) => Ok(()),
-        Ok(other) => Err(other.unexpected()),
+        Ok(other) => Err(other.into_error_text()),
         Err(error) => Err(format!("{address}: {error}")),
     }
 }

@@ -50,19 +50,19 @@ use crate::transport::{Endpoint, MemberTransport, RequestError};
 use crate::types::{ClusterId, NodeId};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// How long another node may take to say who it is.
+/// The timeout for a hello request, which asks another node who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The leader has `CHANGE_TIMEOUT` to add or remove a member. The node that requested the change
 /// waits `CHANGE_ANSWER_TIMEOUT` for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The minimum timeout for forwarding a batch of commands to the leader. The timeout is two
-/// election timeouts (by then a hung leader has been replaced) or this, whichever is longer, plus
-/// one second per MiB.
+/// The minimum timeout for forwarding a batch of commands to the leader. If two election timeouts
+/// are longer, they are used instead: by then a hung leader has been replaced. One second per MiB
+/// of commands is added.
 const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// The size limit for an answer from another node. The limit also keeps our own answers small,
-/// since they may quote another node's error text. The answer to a full batch of commands needs
-/// less than a fifth of this limit.
+/// The size limit for an answer from another node. Our own answers can quote the error text in such
+/// an answer, so the limit keeps them small too. The answer to a full batch of commands needs less
+/// than a fifth of this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -107,7 +107,7 @@ impl<S: StateMachine> Node<S> {
     /// gives up after [`MemberOptions::join_timeout`], and the error says what it has waited for.
     ///
     /// No acknowledged command is lost as long as a majority of the voters keeps its directory.
-    /// Never start a node on a *copy* of a directory, or on an old backup of it: it would have
+    /// Never start a node on a *copy* or an old backup of a directory: the node would have
     /// forgotten its votes. Use an empty directory instead.
     ///
     /// `state` is the state before the first command. [The top of the crate](crate) has an example.
@@ -170,7 +170,7 @@ impl<S: StateMachine> Node<S> {
             };
             let is_late = self.shared.request_timeout <= began.elapsed();
             match result {
-                // A removed node finds no leader any more.
+                // A node that has removed itself no longer finds a leader to confirm the removal.
                 Err(_) if id == self.id() && self.status().core.removed => return Ok(()),
                 Err(RemoveError::Unknown(_)) if !is_late => thread::sleep(CHECK_INTERVAL),
                 result => return result,
@@ -224,9 +224,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         Ok(node)
     }
 
-    /// Waits until this node knows that its addition is committed. If it replaces a voter, also
-    /// waits until it has taken that voter's place. Until then the cluster could not afford to lose
-    /// another node.
+    /// Waits until this node knows that a committed membership includes it. If this node replaces a
+    /// voter, also waits until it has taken that voter's place, because until then the cluster is
+    /// one working voter short.
     fn wait_until_joined(&self, node: &Handle<S>, timeout: Duration) -> Result<(), OpenError> {
         loop {
             let status = node.status();
@@ -252,7 +252,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let cluster = match (self.cluster.get(), &self.bootstrap) {
             (Some(cluster), _) => *cluster,
             (None, Some(bootstrap)) => return lock(bootstrap).hello(),
-            (None, None) => unreachable!("a node without a cluster looks for one"),
+            (None, None) => unreachable!("a node without a cluster must have a bootstrap"),
         };
         let status = self.node.get().map(Handle::status);
         Hello {
@@ -278,22 +278,22 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let request = Request::Hello(self.cluster.get().map(caller));
         match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
             Answer::Hello(hello) => hello.check(),
-            other => Err(other.unexpected()),
+            other => Err(other.into_error_text()),
         }
     }
 
     /// Sends a batch of submitted commands to the leader.
     fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> BatchAnswer {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
-        let for_bytes = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
-        let timeout = FORWARD_TIMEOUT_MIN.max(self.election_timeout * 2) + for_bytes;
+        let transfer_time = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
+        let timeout = FORWARD_TIMEOUT_MIN.max(self.election_timeout * 2) + transfer_time;
         let request = Request::AppendCommands { leader, lengths };
         match self.ask_member(leader, &request, &commands, timeout)? {
             Answer::Appended(positions) if positions.len() == commands.len() => Ok(positions),
-            Answer::NotNow(_) => {
+            Answer::TryLater(_) => {
                 Ok(vec![Err(ProposalRefusal::NotLeader { leader: None }); commands.len()])
             }
-            other => Err(RequestError::NoAnswer(other.unexpected())),
+            other => Err(RequestError::NoAnswer(other.into_error_text())),
         }
     }
 
@@ -335,7 +335,7 @@ impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
         match answer.map_err(|error| RemoveError::Unknown(error.to_string()))? {
             Answer::Done => Ok(()),
             Answer::Refused(why) => Err(RemoveError::Refused(why)),
-            other => Err(RemoveError::Unknown(other.unexpected())),
+            other => Err(RemoveError::Unknown(other.into_error_text())),
         }
     }
 

@@ -23,9 +23,9 @@ pub struct MemberOptions {
     /// How long a node with a new directory tries to form or join a cluster. Default 60 s.
     /// [`Duration::MAX`]: no limit.
     pub join_timeout: Duration,
-    /// How long a node with a new directory waits before it agrees to form a cluster. The node may
-    /// be a member that has lost its disk, so its old cluster needs time to contact it. Default:
-    /// 700 ms plus two election timeouts, 1.5 s in total. Zero is for tests.
+    /// How long a node with a new directory waits before it agrees to form a cluster. The node
+    /// might be a member that has lost its disk, so its old cluster needs time to contact it.
+    /// Default: 700 ms plus two election timeouts, 1.5 s in total. Zero is for tests.
     pub form_after: Option<Duration>,
     /// Timeouts, limits and sizes.
     pub node: NodeOptions,
@@ -47,12 +47,13 @@ impl MemberOptions {
     /// For the first members of a cluster. Give every node the same list: the addresses of all
     /// first members, including its own. The cluster forms once all of them are running; after
     /// that, a majority is enough. A list with only the node's own address forms a cluster of one,
-    /// which others can join. If a node's own address is missing from its list, it is added
+    /// which others can join. If the list lacks the node's own address, that address is added
     /// automatically.
     ///
     /// After other nodes have joined a cluster of one, add their addresses to the first node's
     /// list. This matters if the first node loses its disk while the others are down. Without their
-    /// addresses it cannot learn that it had a cluster, and would form a new, empty one.
+    /// addresses the first node cannot learn that it had a cluster, and would form a new, empty
+    /// one.
     pub fn form(members: impl IntoIterator<Item = impl AsRef<str>>) -> MemberOptions {
         MemberOptions::new(Discovery::Form(owned(members)))
     }

@@ -18,10 +18,11 @@ use crate::types::{ClusterId, LogPosition, NodeId};
 pub(super) enum Request {
     /// Who are you? A sender that belongs to a cluster also identifies itself.
     Hello(Option<Caller>),
-    /// Add this node to your cluster.
+    /// Add this node to your cluster: as a voter if `votes` is set, otherwise as a reader.
+    /// `is_forwarded` keeps the request from being forwarded to the leader a second time.
     Admit { node: Identity, votes: bool, is_forwarded: bool },
-    /// Remove a member. `leader` is the intended recipient; a different node may have taken over
-    /// its address.
+    /// Remove a member. `leader` is the intended recipient; it is named because a different node
+    /// might have taken over that address.
     Remove { leader: NodeId, id: NodeId },
     /// Append commands to the leader's log. Their bytes follow the encoded request, and `lengths`
     /// gives the length of each.
@@ -40,10 +41,11 @@ pub(super) struct Caller {
 pub(super) enum Answer {
     Hello(FlatHello),
     Done,
-    /// The request was not carried out, and repeating it will not help.
+    /// The request was not carried out, and repeating it will not help. Exception: for a batch of
+    /// commands, the outcome is unknown.
     Refused(String),
-    /// The request may be repeated. If it was a batch, nothing of it was appended.
-    NotNow(String),
+    /// The request is safe to repeat later. If it carried commands, none of them was appended.
+    TryLater(String),
     Appended(Vec<Result<LogPosition, ProposalRefusal>>),
 }
 
@@ -105,9 +107,9 @@ impl Answer {
     }
 
     /// The error text for a refusal, or for an answer of the wrong kind.
-    pub(super) fn unexpected(self) -> String {
+    pub(super) fn into_error_text(self) -> String {
         match self {
-            Answer::Refused(why) | Answer::NotNow(why) => why,
+            Answer::Refused(why) | Answer::TryLater(why) => why,
             _ => "the answer does not match the request".to_owned(),
         }
     }

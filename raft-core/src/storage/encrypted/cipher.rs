@@ -1,5 +1,5 @@
 //! Derives the key of a file, and implements AES-256-XTS, which encrypts each 512-byte sector
-//! independently. Pure functions that never access a file.
+//! independently. The functions here never access a file.
 //!
 //! HKDF derives the key of a file from the secret and the salt of the file, so equal sectors in two
 //! files look different. XTS also takes a *tweak*, so that equal sectors in one file look
@@ -22,11 +22,11 @@ use crate::storage::format::{SECTOR, is_zero};
 /// Random bytes that make the keys of one file different from those of any other.
 pub(super) type Salt = [u8; 32];
 
-const BLOCK: usize = 16;
+const BLOCK_BYTES: usize = 16;
 /// How many blocks a sector has.
-const BLOCKS: usize = SECTOR / BLOCK;
+const BLOCKS_PER_SECTOR: usize = SECTOR / BLOCK_BYTES;
 /// How many sectors are encrypted together.
-const GROUP: usize = 8;
+const SECTORS_PER_GROUP: usize = 8;
 
 /// Encrypts and decrypts the contents of one file.
 pub(super) struct FileCipher {
@@ -65,30 +65,32 @@ impl FileCipher {
         self.for_each_group(first_sector, bytes, |blocks| self.contents.decrypt_blocks(blocks));
     }
 
-    /// Applies `work` to the sectors that are not zero, to up to `GROUP` consecutive ones at once.
+    /// Applies `work` to the sectors that are not all zero. Each call handles up to
+    /// `SECTORS_PER_GROUP` consecutive sectors.
     fn for_each_group(&self, mut number: u64, bytes: &mut [u8], work: impl Fn(&mut [Block])) {
         let (mut sectors, rest) = bytes.as_chunks_mut::<SECTOR>();
-        assert!(rest.is_empty(), "only whole sectors are encrypted");
-        let mut tweaks = [[0; BLOCKS]; GROUP];
+        assert!(rest.is_empty(), "only whole sectors can be encrypted");
+        let mut tweaks = [[0; BLOCKS_PER_SECTOR]; SECTORS_PER_GROUP];
         while !sectors.is_empty() {
-            let count = sectors.iter().take(GROUP).take_while(|it| !is_zero(&it[..])).count();
+            let count =
+                sectors.iter().take(SECTORS_PER_GROUP).take_while(|it| !is_zero(&it[..])).count();
             if 0 < count {
                 self.fill_tweaks(number, &mut tweaks[..count]);
-                let blocks = sectors[..count].as_flattened_mut().as_chunks_mut::<BLOCK>().0;
+                let blocks = sectors[..count].as_flattened_mut().as_chunks_mut::<BLOCK_BYTES>().0;
                 xor_tweaks(blocks, tweaks.as_flattened());
                 work(Array::cast_slice_from_core_mut(blocks));
                 xor_tweaks(blocks, tweaks.as_flattened());
             }
-            let done = count.max(1);
-            (sectors, number) = (&mut sectors[done..], number + done as u64);
+            let sectors_done = count.max(1);
+            (sectors, number) = (&mut sectors[sectors_done..], number + sectors_done as u64);
         }
     }
 
     /// Computes a tweak for each block of some sectors. The tweak of a sector's first block is the
     /// encrypted sector number. Each further tweak is the previous tweak, doubled in the field
     /// GF(2^128) of IEEE 1619.
-    fn fill_tweaks(&self, first_sector: u64, tweaks: &mut [[u128; BLOCKS]]) {
-        let mut first = [Block::default(); GROUP];
+    fn fill_tweaks(&self, first_sector: u64, tweaks: &mut [[u128; BLOCKS_PER_SECTOR]]) {
+        let mut first = [Block::default(); SECTORS_PER_GROUP];
         for (block, number) in first.iter_mut().zip(first_sector..) {
             *block = u128::from(number).to_le_bytes().into();
         }
@@ -97,13 +99,14 @@ impl FileCipher {
             let mut next = u128::from_le_bytes((*first).into());
             for tweak in sector {
                 *tweak = next;
+                // 0x87 stands for the field's polynomial x^128 + x^7 + x^2 + x + 1.
                 next = (next << 1) ^ ((next >> 127) * 0x87);
             }
         }
     }
 }
 
-fn xor_tweaks(blocks: &mut [[u8; BLOCK]], tweaks: &[u128]) {
+fn xor_tweaks(blocks: &mut [[u8; BLOCK_BYTES]], tweaks: &[u128]) {
     for (block, tweak) in blocks.iter_mut().zip(tweaks) {
         *block = (u128::from_le_bytes(*block) ^ tweak).to_le_bytes();
     }
@@ -143,10 +146,10 @@ mod tests {
         let mut sectors = [[5; 2 * SECTOR]; 2];
         one.encrypt(0, &mut sectors[0]);
         other.encrypt(0, &mut sectors[1]);
-        let mut found: Vec<&[u8]> = sectors.iter().flat_map(|it| it.chunks(SECTOR)).collect();
-        found.sort();
-        found.dedup();
-        assert_eq!(found.len(), 4);
+        let mut unique: Vec<&[u8]> = sectors.iter().flat_map(|it| it.chunks(SECTOR)).collect();
+        unique.sort();
+        unique.dedup();
+        assert_eq!(unique.len(), 4);
 
         let mut zeroes = [0; SECTOR];
         one.encrypt(3, &mut zeroes);

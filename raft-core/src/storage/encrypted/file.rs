@@ -14,10 +14,10 @@
 //! the cipher works on blocks of 16 bytes, and an incomplete block cannot be decrypted.
 //!
 //! The salt is written once. The length has a sector of its own, and changes when the file grows. A
-//! crash may keep a new length but not the new sectors, or the other way round. Then the file ends
-//! somewhere between its old and its new end, as on any disk. So the head needs no checksum, and it
-//! may be written before or after the contents. If the head is damaged, the contents read back
-//! wrong, and their own checksums reveal that.
+//! crash might keep a new length but not the new sectors, or the other way round. Then the file
+//! ends somewhere between its old and its new end, as on any disk. So the head needs no checksum,
+//! and it may be written before or after the contents. If the head is damaged, reading returns
+//! wrong bytes, which the checksums inside the contents reveal.
 
 use std::cell::{Cell, OnceCell};
 use std::io;
@@ -34,12 +34,12 @@ pub const HEAD_BYTES: u64 = PAGE as u64;
 
 /// How many bytes are encrypted and written at once. This limits the extra memory for the encrypted
 /// copy of the data.
-const PART_BYTES: u64 = 256 << 10;
+const WRITE_PART_BYTES: u64 = 256 << 10;
 
 const SECTOR_BYTES: u64 = SECTOR as u64;
-const LENGTH_AT: usize = SECTOR;
+const LENGTH_OFFSET: usize = SECTOR;
 
-/// The head page. It is zero before the first write.
+/// The head page. It is all zeroes until the first write to the file.
 #[derive(Clone, Copy, Default)]
 struct Head {
     salt: Salt,
@@ -95,9 +95,9 @@ impl EncryptedFile {
             self.cipher = OnceCell::from(FileCipher::new(&self.secrets.secret, &head.salt));
         }
         if is_new || head.length < end {
-            self.clear_after(head.length)?;
+            self.zero_after_end(head.length)?;
             head.length = head.length.max(end);
-            let from = if is_new { 0 } else { LENGTH_AT };
+            let from = if is_new { 0 } else { LENGTH_OFFSET };
             self.inner.write_at(from as u64, &head.encode()[from..])?;
             self.length_min.set(head.length);
         }
@@ -107,17 +107,17 @@ impl EncryptedFile {
     /// Fills everything that is stored after the end of the file with zeroes, because that range is
     /// about to become part of the file. The range is normally zero already. It contains data only
     /// if a crash kept appended sectors but lost the new length.
-    fn clear_after(&mut self, length: u64) -> io::Result<()> {
+    fn zero_after_end(&mut self, length: u64) -> io::Result<()> {
         let end = length.next_multiple_of(SECTOR_BYTES);
         let rest = self.inner.len()?.saturating_sub(HEAD_BYTES + end);
         if 0 < rest {
             self.inner.write_zeroes(HEAD_BYTES + end, rest)?;
         }
-        let used = (length % SECTOR_BYTES) as usize;
-        if used == 0 || is_zero(&self.sector(length / SECTOR_BYTES)?[used..]) {
+        let used_bytes = (length % SECTOR_BYTES) as usize;
+        if used_bytes == 0 || is_zero(&self.sector(length / SECTOR_BYTES)?[used_bytes..]) {
             return Ok(());
         }
-        self.write_part(length, &[0; SECTOR][used..])
+        self.write_part(length, &[0; SECTOR][used_bytes..])
     }
 
     /// The contents of one sector; zeroes when it is not stored.
@@ -132,8 +132,8 @@ impl EncryptedFile {
     }
 
     /// Encrypts and writes `data`. If it begins or ends inside a sector, that sector is read first
-    /// and then written as a whole. A disk writes a sector completely or not at all, so its other
-    /// bytes survive a crash.
+    /// and then written as a whole. A disk writes a sector completely or not at all, so the other
+    /// bytes of that sector survive a crash.
     fn write_part(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         if data.is_empty() {
             return Ok(());
@@ -190,7 +190,7 @@ impl DiskFile for EncryptedFile {
         self.prepare_write(end_of(offset, data.len() as u64)?)?;
         let (mut offset, mut rest) = (offset, data);
         while !rest.is_empty() {
-            let to_boundary = (PART_BYTES - offset % PART_BYTES) as usize;
+            let to_boundary = (WRITE_PART_BYTES - offset % WRITE_PART_BYTES) as usize;
             let (part, later) = rest.split_at(rest.len().min(to_boundary));
             self.write_part(offset, part)?;
             (offset, rest) = (offset + part.len() as u64, later);
@@ -225,24 +225,24 @@ impl DiskFile for EncryptedFile {
 
 impl Head {
     /// The length of the used part of the head page.
-    const BYTES: usize = LENGTH_AT + 8;
+    const BYTES: usize = LENGTH_OFFSET + 8;
 
     fn encode(&self) -> [u8; Head::BYTES] {
         let mut bytes = [0; Head::BYTES];
         bytes[..self.salt.len()].copy_from_slice(&self.salt);
-        bytes[LENGTH_AT..].copy_from_slice(&self.length.to_le_bytes());
+        bytes[LENGTH_OFFSET..].copy_from_slice(&self.length.to_le_bytes());
         bytes
     }
 
-    /// The head of a stored file of this size. The length never exceeds what is stored. If a crash
-    /// has lost the salt, the file is empty.
+    /// Decodes the head of a file that occupies `stored_bytes` on disk. The length is limited to
+    /// the sectors that are really stored. If a crash has lost the salt, the file is empty.
     fn decode(bytes: &[u8; Head::BYTES], stored_bytes: u64) -> Head {
         let salt = *bytes.first_chunk().expect("the salt comes first");
         if salt == Salt::default() {
             return Head::default();
         }
         let sectors = stored_bytes.saturating_sub(HEAD_BYTES) / SECTOR_BYTES;
-        Head { salt, length: u64_at(bytes, LENGTH_AT).min(sectors * SECTOR_BYTES) }
+        Head { salt, length: u64_at(bytes, LENGTH_OFFSET).min(sectors * SECTOR_BYTES) }
     }
 }
 
@@ -274,7 +274,7 @@ fn sector_offset(sector: u64) -> u64 {
 
 /// The end of a range; an error if no file can be that long.
 fn end_of(offset: u64, bytes: u64) -> io::Result<u64> {
-    // Room for the head and the rest of the last sector.
+    // Leave room for the head and the rest of the last sector.
     let end = offset.checked_add(bytes).filter(|end| *end < u64::MAX - 2 * HEAD_BYTES);
     end.ok_or_else(|| io::ErrorKind::FileTooLarge.into())
 }

@@ -1,7 +1,7 @@
 //! The file KEY marks a directory as encrypted, and is used to check that a secret is the right
 //! one.
 //!
-//! It is written once, before any other file, as a new file that is synced and renamed. No
+//! KEY is written once, before any other file, as a new file that is synced and renamed. No
 //! encryption key is derived from this file: if it is lost, the KEY of any other directory with the
 //! same secret can replace it.
 //!
@@ -26,8 +26,8 @@ use crate::storage::meta::KEY;
 const FORMAT: u32 = 1;
 
 const MAGIC: &[u8; 8] = b"RAFT-KEY";
-const BYTES: usize = 80;
-const CRC_AT: usize = BYTES - 4;
+const FILE_BYTES: usize = 80;
+const CRC_OFFSET: usize = FILE_BYTES - 4;
 
 /// The contents of KEY.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,13 +42,13 @@ impl KeyFile {
     }
 
     /// Whether the directory was encrypted with this secret.
-    pub(super) fn fits(&self, secret: &[u8]) -> bool {
+    pub(super) fn matches_secret(&self, secret: &[u8]) -> bool {
         *self == KeyFile::new(secret, self.salt)
     }
 
     /// Reads the KEY of a directory; `None` when there is none.
     pub(super) fn load(disk: &dyn Disk) -> Result<Option<KeyFile>, StorageError> {
-        let bytes = disk.read_small(KEY, BYTES)?;
+        let bytes = disk.read_small(KEY, FILE_BYTES)?;
         bytes.map(|bytes| KeyFile::decode(&bytes, &disk.describe(KEY))).transpose()
     }
 
@@ -58,7 +58,7 @@ impl KeyFile {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(BYTES);
+        let mut bytes = Vec::with_capacity(FILE_BYTES);
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&FORMAT.to_le_bytes());
         bytes.extend_from_slice(&self.salt);
@@ -74,8 +74,10 @@ impl KeyFile {
         if !bytes.starts_with(MAGIC) {
             return damage(0, "the magic RAFT-KEY");
         }
-        if bytes.len() != BYTES || crc32fast::hash(&bytes[..CRC_AT]) != u32_at(bytes, CRC_AT) {
-            return damage(CRC_AT, "80 bytes that end with their CRC");
+        if bytes.len() != FILE_BYTES
+            || crc32fast::hash(&bytes[..CRC_OFFSET]) != u32_at(bytes, CRC_OFFSET)
+        {
+            return damage(CRC_OFFSET, "80 bytes that end with their CRC");
         }
         let format = u32_at(bytes, 8);
         if format != FORMAT {
@@ -125,8 +127,8 @@ mod tests {
         }
         let mut newer = bytes;
         newer[8] = 2;
-        let crc = crc32fast::hash(&newer[..CRC_AT]);
-        newer[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32fast::hash(&newer[..CRC_OFFSET]);
+        newer[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         let error = KeyFile::decode(&newer, KEY).unwrap_err();
         assert!(matches!(error, StorageError::NewerFormat { found: 2, known: 1, .. }), "{error}");
     }

@@ -29,11 +29,12 @@ use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
 use super::meta::{self, KEY};
 
-/// The minimum length of a secret. The secret must be random, not a password: no key stretching
-/// slows down a brute-force attack.
+/// The minimum length of a secret. The secret must be random, not a password: there is no key
+/// stretching, so a password could be found by brute force.
 pub const SECRET_BYTES_MIN: usize = 32;
 
-/// A data directory whose files are encrypted. Only the lock file and KEY are not.
+/// A data directory whose files are encrypted. Only the lock file and the marker file KEY are
+/// stored unencrypted.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -61,7 +62,7 @@ struct Secrets {
     /// The random seed from which all salts are derived.
     random: [u8; 32],
     /// How many salts have been derived so far.
-    salts: AtomicU64,
+    salt_count: AtomicU64,
 }
 
 impl EncryptedDisk {
@@ -95,12 +96,12 @@ impl EncryptedDisk {
             let (bytes, bytes_min) = (secret.len(), SECRET_BYTES_MIN);
             return Err(StorageError::ShortSecret { bytes, bytes_min });
         }
-        let secrets = Secrets { secret: secret.to_vec(), random, salts: AtomicU64::new(0) };
+        let secrets = Secrets { secret: secret.to_vec(), random, salt_count: AtomicU64::new(0) };
         let key = match KeyFile::load(&*inner)? {
             Some(key) => key,
-            None => create_key(&*inner, &secrets)?,
+            None => create_key_file(&*inner, &secrets)?,
         };
-        if !key.fits(secret) {
+        if !key.matches_secret(secret) {
             return Err(StorageError::WrongSecret { file: inner.describe(KEY) });
         }
         // If the process that created KEY died right afterwards, the file's name may be only in the
@@ -116,14 +117,15 @@ impl EncryptedDisk {
 
 impl Secrets {
     fn new_salt(&self) -> Salt {
-        let number = self.salts.fetch_add(1, Ordering::Relaxed);
+        let number = self.salt_count.fetch_add(1, Ordering::Relaxed);
         Sha256::new().chain_update(self.random).chain_update(number.to_le_bytes()).finalize().into()
     }
 }
 
 /// Creates KEY in a directory without data.
-fn create_key(disk: &dyn Disk, secrets: &Secrets) -> Result<KeyFile, StorageError> {
-    // Another process may be creating the directory, encrypted or not.
+fn create_key_file(disk: &dyn Disk, secrets: &Secrets) -> Result<KeyFile, StorageError> {
+    // Take the lock, because another process might be creating the directory right now, with or
+    // without encryption.
     let _lock = meta::lock(disk)?;
     if let Some(key) = KeyFile::load(disk)? {
         return Ok(key);

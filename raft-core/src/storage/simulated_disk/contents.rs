@@ -19,11 +19,11 @@ pub(super) const SECTORS_PER_PAGE: u64 = (PAGE / SECTOR_BYTES) as u64;
 pub(super) type Sector = [u8; SECTOR_BYTES];
 
 /// The earlier bytes of a sector; `None` stands for zeroes.
-pub(super) type Earlier = Option<Box<Sector>>;
+pub(super) type EarlierBytes = Option<Box<Sector>>;
 
 /// Sector numbers with their earlier bytes, sorted by number and without duplicates.
 #[derive(Clone, Default)]
-pub(super) struct Sectors(Vec<(u64, Earlier)>);
+pub(super) struct Sectors(Vec<(u64, EarlierBytes)>);
 
 /// A file, independent of its name, like an inode.
 #[derive(Clone)]
@@ -38,9 +38,9 @@ pub(super) struct File {
     /// Sectors whose sync has failed, with their durable bytes. The new bytes can be read until the
     /// page cache drops them, but no later sync writes them.
     pub(super) sync_failed: Sectors,
-    /// What each sector contained before its last synced write, so that bit rot can restore stale
-    /// data. Sectors that were all zero are left out.
-    pub(super) before: BTreeMap<u64, Box<Sector>>,
+    /// What each sector contained before its last synced write, so that simulated bit rot can bring
+    /// the old bytes back. Sectors that were all zero are left out.
+    pub(super) previous_bytes: BTreeMap<u64, Box<Sector>>,
     /// Whether simulated bit rot (`rot.rs`) has damaged the file.
     pub(super) is_damaged: bool,
     /// The number of open handles of running processes.
@@ -64,14 +64,15 @@ pub(super) struct Contents {
 
 impl File {
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
-        // A small log batch is padded with zeroes, which change nothing in an unused part.
-        let is_unused = self.sync_failed.is_empty() && self.live.end_of_positions() <= offset;
+        // A small log batch is padded with zeroes. In an unused part of the file these zeroes
+        // change nothing, so only the first sector needs to be written.
+        let is_unused = self.sync_failed.is_empty() && self.live.end_of_stored() <= offset;
         let is_padded = is_unused && data.get(SECTOR_BYTES..).is_some_and(is_zero);
-        let changed = if is_padded { SECTOR_BYTES } else { data.len() };
+        let changed_bytes = if is_padded { SECTOR_BYTES } else { data.len() };
         if self.live.stored.is_empty() {
-            self.live.stored.reserve(changed / SECTOR_BYTES + PAGE / SECTOR_BYTES);
+            self.live.stored.reserve(changed_bytes / SECTOR_BYTES + PAGE / SECTOR_BYTES);
         }
-        for part in sector_parts(offset, changed) {
+        for part in sector_parts(offset, changed_bytes) {
             self.write_sector(part.number, part.at, &data[part.in_data]);
         }
         if !data.is_empty() {
@@ -83,7 +84,7 @@ impl File {
     /// already.
     pub(super) fn write_zeroes(&mut self, offset: u64, bytes: u64) {
         let end = offset + bytes;
-        let in_use = self.live.end_of_positions().min(end).max(offset);
+        let in_use = self.live.end_of_stored().min(end).max(offset);
         self.write(offset, &vec![0; (in_use - offset) as usize]);
         if 0 < bytes {
             self.live.len = self.live.len.max(end);
@@ -92,13 +93,14 @@ impl File {
 
     fn write_sector(&mut self, sector: u64, at: usize, bytes: &[u8]) {
         let old = self.live.sector(sector);
-        let same = old.map_or_else(|| is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
+        let is_unchanged =
+            old.map_or_else(|| is_zero(bytes), |old| old[at..at + bytes.len()] == *bytes);
         match self.sync_failed.take(sector) {
             // Writing makes the sector dirty again, even with the same bytes, so the next sync
             // writes it.
             Some(durable) => self.dirty.insert(sector, durable),
             // If the bytes do not change, a crash cannot lose anything.
-            None if same => return,
+            None if is_unchanged => return,
             None if self.dirty.contains(sector) => {}
             None => {
                 let earlier = old.filter(|old| !is_zero(&old[..])).map(|old| Box::new(*old));
@@ -111,8 +113,8 @@ impl File {
     pub(super) fn sync(&mut self) {
         for (sector, earlier) in self.dirty.drain() {
             match earlier {
-                Some(bytes) => self.before.insert(sector, bytes),
-                None => self.before.remove(&sector),
+                Some(bytes) => self.previous_bytes.insert(sector, bytes),
+                None => self.previous_bytes.remove(&sector),
             };
         }
         self.durable_len = self.live.len;
@@ -130,24 +132,28 @@ impl File {
         self.durable_len == self.live.len && self.dirty.is_empty() && self.sync_failed.is_empty()
     }
 
-    /// The file after a crash. `keeps_len` says whether its new length survives, and `keeps` which
-    /// of its unsynced sectors do. The arguments of `keeps` are the number of the sector, and
-    /// whether its sync has failed.
+    /// The file after a crash. `keeps_len` says whether its new length survives, and `keeps_sector`
+    /// which of its unsynced sectors do. The arguments of `keeps_sector` are the number of the
+    /// sector, and whether its sync has failed.
     pub(super) fn after_crash(
         &self,
         keeps_len: bool,
-        mut keeps: impl FnMut(u64, bool) -> bool,
+        mut keeps_sector: impl FnMut(u64, bool) -> bool,
     ) -> File {
-        let mut left = self.live.clone();
+        let mut surviving = self.live.clone();
         let dirty = self.dirty.iter().map(|(sector, earlier)| (sector, earlier, false));
         let sync_failed = self.sync_failed.iter().map(|(sector, earlier)| (sector, earlier, true));
         for (sector, earlier, sync_failed) in dirty.chain(sync_failed) {
-            if !keeps(sector, sync_failed) {
-                left.set_sector(sector, earlier.as_deref());
+            if !keeps_sector(sector, sync_failed) {
+                surviving.set_sector(sector, earlier.as_deref());
             }
         }
-        left.set_len(if keeps_len { self.live.len } else { self.durable_len });
-        File { path: self.path.clone(), is_damaged: self.is_damaged, ..File::from_durable(left) }
+        surviving.set_len(if keeps_len { self.live.len } else { self.durable_len });
+        File {
+            path: self.path.clone(),
+            is_damaged: self.is_damaged,
+            ..File::from_durable(surviving)
+        }
     }
 
     pub(super) fn durable(&self) -> Contents {
@@ -189,7 +195,7 @@ impl File {
             live: contents,
             dirty: Sectors::default(),
             sync_failed: Sectors::default(),
-            before: BTreeMap::new(),
+            previous_bytes: BTreeMap::new(),
             is_damaged: false,
             handles: 0,
         }
@@ -204,7 +210,7 @@ impl Contents {
         if !is_zero(buf) {
             buf.fill(0);
         }
-        let in_use = self.end_of_positions().saturating_sub(offset).min(buf.len() as u64);
+        let in_use = self.end_of_stored().saturating_sub(offset).min(buf.len() as u64);
         for part in sector_parts(offset, in_use as usize) {
             if let Some(sector) = self.sector(part.number) {
                 let target = &mut buf[part.in_data];
@@ -245,7 +251,7 @@ impl Contents {
     }
 
     /// Beyond this offset no sector is stored.
-    fn end_of_positions(&self) -> u64 {
+    fn end_of_stored(&self) -> u64 {
         (self.positions.len() * SECTOR_BYTES) as u64
     }
 
@@ -269,21 +275,21 @@ impl Sectors {
     }
 
     /// Adds a sector, unless it is there already.
-    fn insert(&mut self, sector: u64, earlier: Earlier) {
+    fn insert(&mut self, sector: u64, earlier: EarlierBytes) {
         if let Err(at) = self.find(sector) {
             self.0.insert(at, (sector, earlier));
         }
     }
 
-    fn take(&mut self, sector: u64) -> Option<Earlier> {
+    fn take(&mut self, sector: u64) -> Option<EarlierBytes> {
         self.find(sector).ok().map(|at| self.0.remove(at).1)
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = (u64, Earlier)> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (u64, EarlierBytes)> {
         self.0.drain(..)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Earlier)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &EarlierBytes)> {
         self.0.iter().map(|(sector, earlier)| (*sector, earlier))
     }
 

@@ -1,10 +1,10 @@
 //! A random crash: everything durable survives, and chance decides what is left of the rest.
 //!
-//! A power failure can also tear a sector, so that it contains new bytes followed by old ones.
-//! The recovery of the log reports a torn sector as damage, with one exception: if the same batch
-//! (the records written with one sync) also lacks a whole sector, it counts as an interrupted
-//! write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole sectors,
-//! and never the first sector of a page, which may contain the header of a batch.
+//! A power failure can also tear a sector, so that it contains new bytes followed by old ones. The
+//! recovery of the log reports a torn sector as damage, with one exception. If the same batch (the
+//! records written with one sync) also lacks a whole sector, recovery treats the batch as an
+//! interrupted write. Therefore [`Crash::Power`] tears sectors only in a file that also loses whole
+//! sectors, and never the first sector of a page, which might contain the header of a batch.
 
 use super::contents::{Contents, File, SECTOR_BYTES, SECTORS_PER_PAGE, Sector};
 use super::names::Tree;
@@ -42,7 +42,7 @@ pub struct CrashEffects {
     pub lengths_cut: u64,
     /// Directory changes (creations, renames, removals) that were undone.
     pub names_dropped: u64,
-    /// Whether recovery may have to report damage.
+    /// Whether the crash caused damage that recovery might have to report.
     pub damage: bool,
 }
 
@@ -102,13 +102,14 @@ fn drop_sectors_of_failed_syncs(state: &mut State) -> CrashEffects {
     effects
 }
 
+/// With `damage`, this is [`Crash::PowerAndDamage`]; without it, [`Crash::Power`].
 fn power_failure(state: &mut State, damage: bool) -> CrashEffects {
     let mut effects = CrashEffects::default();
     let rng = &mut state.random.crash;
 
     let pattern = LossPattern::draw(rng);
     let mut tree: Tree = state.durable.clone();
-    let names = std::mem::take(&mut state.pending);
+    let names = std::mem::take(&mut state.unsynced_changes);
     for (change, kept) in names.iter().zip(pattern.choose(rng, names.len())) {
         if kept {
             tree.apply(change);
@@ -141,7 +142,7 @@ fn contents_after_crash(
     rng: &mut Rng,
     effects: &mut CrashEffects,
 ) -> Contents {
-    let mut left = file.live.clone();
+    let mut surviving = file.live.clone();
     let len = length_after_crash(file, pattern, rng);
     effects.lengths_cut += u64::from(len != file.live.len);
 
@@ -151,16 +152,16 @@ fn contents_after_crash(
     fates.extend(LossPattern::KeepWithChance(chance).choose(rng, file.sync_failed.len()));
     let fates: Vec<Fate> =
         fates.iter().map(|kept| if *kept { Fate::Kept } else { Fate::Dropped }).collect();
-    let incomplete = fates.contains(&Fate::Dropped);
-    let tears = rng.coin();
+    let loses_sectors = fates.contains(&Fate::Dropped);
+    let may_tear = rng.coin();
 
     for ((sector, durable), fate) in file.dirty.iter().chain(file.sync_failed.iter()).zip(fates) {
         let fate = match (fate, damage) {
             // Tear only where recovery will not report damage (see the top of this file).
-            (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && incomplete => {
-                if tears && rng.chance_ppm(250_000) { Fate::Torn } else { fate }
+            (Fate::Kept, false) if sector % SECTORS_PER_PAGE != 0 && loses_sectors => {
+                if may_tear && rng.chance_ppm(250_000) { Fate::Torn } else { fate }
             }
-            (_, true) if tears => match rng.below(4) {
+            (_, true) if may_tear => match rng.below(4) {
                 0 => Fate::Torn,
                 1 => Fate::Garbage,
                 _ => fate,
@@ -173,7 +174,7 @@ fn contents_after_crash(
             Fate::Kept => effects.sectors_kept += 1,
             Fate::Dropped => {
                 effects.sectors_dropped += 1;
-                left.set_sector(sector, old);
+                surviving.set_sector(sector, old);
             }
             Fate::Torn => {
                 effects.sectors_torn += 1;
@@ -183,16 +184,16 @@ fn contents_after_crash(
                     Some(old) => bytes[from..].copy_from_slice(&old[from..]),
                     None => bytes[from..].fill(0),
                 }
-                left.set_sector(sector, Some(&bytes));
+                surviving.set_sector(sector, Some(&bytes));
             }
             Fate::Garbage => {
                 effects.sectors_garbage += 1;
-                left.set_sector(sector, Some(&garbage(rng)));
+                surviving.set_sector(sector, Some(&garbage(rng)));
             }
         }
     }
-    left.set_len(len);
-    left
+    surviving.set_len(len);
+    surviving
 }
 
 /// The length of a file after the crash: the old one, the new one, or one in between.
@@ -236,7 +237,7 @@ impl LossPattern {
 
     /// For each of `count` items whether it is kept.
     fn choose(self, rng: &mut Rng, count: usize) -> Vec<bool> {
-        let first = match self {
+        let kept_count = match self {
             LossPattern::LoseAll => 0,
             LossPattern::KeepAll => count as u64,
             LossPattern::KeepFirst => rng.below(count as u64 + 1),
@@ -244,6 +245,6 @@ impl LossPattern {
                 return (0..count).map(|_| rng.chance_ppm(chance)).collect();
             }
         };
-        (0..count as u64).map(|at| at < first).collect()
+        (0..count as u64).map(|at| at < kept_count).collect()
     }
 }

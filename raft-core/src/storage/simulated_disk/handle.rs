@@ -21,7 +21,7 @@ struct Lock {
     path: String,
 }
 
-/// No test needs a larger file, so a write beyond this is an error in the caller.
+/// No test needs a larger file, so a write beyond this offset fails.
 const FILE_BYTES_MAX: u64 = 1 << 40;
 
 impl SimulatedDisk {
@@ -41,7 +41,7 @@ impl SimulatedDisk {
 impl Disk for SimulatedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
         let (mut state, process) = self.state_and_process();
-        state.begin(process, OpKind::Create, path)?;
+        state.begin_op(process, OpKind::Create, path)?;
         state.live.check_folder_of(path)?;
         if state.live.names.contains_key(path) || state.live.dirs.contains(path) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} exists")));
@@ -61,7 +61,7 @@ impl Disk for SimulatedDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (mut state, process) = self.state_and_process();
-        state.begin(process, OpKind::Rename, from)?;
+        state.begin_op(process, OpKind::Rename, from)?;
         let inode = state.live.inode(from)?;
         state.live.check_folder_of(to)?;
         assert_eq!(folder(from), folder(to), "a rename stays in its folder");
@@ -73,7 +73,7 @@ impl Disk for SimulatedDisk {
 
     fn remove(&self, path: &str) -> io::Result<()> {
         let (mut state, process) = self.state_and_process();
-        state.begin(process, OpKind::Remove, path)?;
+        state.begin_op(process, OpKind::Remove, path)?;
         state.live.inode(path)?;
         state.change(Change::Unlink { path: path.to_owned() });
         Ok(())
@@ -99,7 +99,7 @@ impl Disk for SimulatedDisk {
         if state.live.dirs.contains(dir) {
             return state.check_running(process);
         }
-        state.begin(process, OpKind::CreateDir, dir)?;
+        state.begin_op(process, OpKind::CreateDir, dir)?;
         state.live.check_folder_of(dir)?;
         state.check_room(dir)?;
         state.change(Change::MakeDir { path: dir.to_owned() });
@@ -108,7 +108,7 @@ impl Disk for SimulatedDisk {
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         let (mut state, process) = self.state_and_process();
-        state.begin(process, OpKind::SyncDir, dir)?;
+        state.begin_op(process, OpKind::SyncDir, dir)?;
         if !state.live.dirs.contains(dir) {
             return Err(not_found_error(dir));
         }
@@ -147,12 +147,13 @@ impl DiskFile for OpenFile {
     }
 
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let write = |file: &mut File, fits: u64| file.write(offset, &data[..fits as usize]);
+        let write =
+            |file: &mut File, byte_count: u64| file.write(offset, &data[..byte_count as usize]);
         self.write(offset, data.len() as u64, write)
     }
 
     fn write_zeroes(&mut self, offset: u64, bytes: u64) -> io::Result<()> {
-        self.write(offset, bytes, |file, fits| file.write_zeroes(offset, fits))
+        self.write(offset, bytes, |file, byte_count| file.write_zeroes(offset, byte_count))
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -166,18 +167,19 @@ impl DiskFile for OpenFile {
                 state = shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
         }
-        // Checked first: the files of a process that has ended may no longer exist.
+        // Check the process before using the file: the files of a process that has ended might no
+        // longer exist.
         state.check_running(self.process)?;
         let path = state.file(self.inode).path.clone();
-        state.count(self.process, OpKind::Sync, path, 0, 0)?;
-        let failed = state.check_planned_faults(OpKind::Sync);
+        state.record_op(self.process, OpKind::Sync, path, 0, 0)?;
+        let result = state.check_planned_faults(OpKind::Sync);
         let file = state.file(self.inode);
-        if failed.is_ok() {
+        if result.is_ok() {
             file.sync()
         } else {
             file.fail_sync()
         }
-        failed
+        result
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -194,20 +196,20 @@ impl OpenFile {
         let mut state = self.disk.state();
         state.check_running(self.process)?;
         let path = state.file(self.inode).path.clone();
-        state.count(self.process, OpKind::Write, path.clone(), offset, len)?;
+        state.record_op(self.process, OpKind::Write, path.clone(), offset, len)?;
         let end = offset.checked_add(len).filter(|end| *end <= FILE_BYTES_MAX);
         let Some(end) = end else { return Err(io::Error::from(io::ErrorKind::FileTooLarge)) };
         state.check_planned_faults(OpKind::Write)?;
         if state.fault_is_due(OpKind::Write, Failure::Partial) {
             let sectors = len.div_ceil(SECTOR_BYTES as u64);
-            let whole = state.random.fault.below(sectors.max(1)) * SECTOR_BYTES as u64;
-            write(state.file(self.inode), whole);
+            let written_bytes = state.random.fault.below(sectors.max(1)) * SECTOR_BYTES as u64;
+            write(state.file(self.inode), written_bytes);
             return Err(io::Error::other("input/output error: the rest of a write failed"));
         }
-        let grows = if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
-        let missing = state.take_free(&path, grows);
-        write(state.file(self.inode), len.saturating_sub(missing));
-        if missing == 0 { Ok(()) } else { Err(disk_full_error()) }
+        let growth = if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
+        let missing_bytes = state.use_free_bytes(&path, growth);
+        write(state.file(self.inode), len.saturating_sub(missing_bytes));
+        if missing_bytes == 0 { Ok(()) } else { Err(disk_full_error()) }
     }
 }
 

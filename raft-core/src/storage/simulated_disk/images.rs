@@ -32,7 +32,7 @@ impl State {
     /// The state after a crash that keeps only the unsynced items for which `survives` is true.
     pub(super) fn image(&self, mut survives: impl FnMut(&Unsynced) -> bool) -> State {
         let mut tree = self.durable.clone();
-        for change in &self.pending {
+        for change in &self.unsynced_changes {
             if survives(&Unsynced::DirectoryChange(change.to_string())) {
                 tree.apply(change);
             }
@@ -45,10 +45,10 @@ impl State {
             let path = || file.path.to_string();
             let keeps_len =
                 file.durable_len == file.live.len || survives(&Unsynced::Length { path: path() });
-            let left = file.after_crash(keeps_len, |sector, sync_failed| {
+            let surviving_file = file.after_crash(keeps_len, |sector, sync_failed| {
                 survives(&Unsynced::Sector { path: path(), sector, sync_failed })
             });
-            image.files.insert(inode, left);
+            image.files.insert(inode, surviving_file);
         }
         for (path, inode) in &tree.names {
             image.file(*inode).path = path.as_str().into();
@@ -82,7 +82,9 @@ impl State {
             (kept, state)
         };
         if count <= ITEMS_MAX_FOR_ALL_SUBSETS {
-            return (0..1 << count).map(|set| image_of(&|item| set >> item & 1 == 1)).collect();
+            return (0..1 << count)
+                .map(|subset| image_of(&|item| subset >> item & 1 == 1))
+                .collect();
         }
         let only_one = (0..count).map(|one| image_of(&|item| item == one));
         let all_but_one = (0..count).map(|one| image_of(&|item| item != one));

@@ -1,5 +1,5 @@
-//! A disk in memory, for tests and simulation. A test can crash it at any time, and it may then
-//! lose anything that was not made durable by `sync` and `sync_dir`.
+//! A disk in memory, for tests and simulation. A test can crash the disk at any time, and the disk
+//! might then lose anything that was not made durable by `sync` and `sync_dir`.
 //!
 //! For file contents and for directory entries (*names*) it keeps two states: what a process sees,
 //! and what is durable. It can crash with random data loss ([`SimulatedDisk::crash`]), or return
@@ -123,7 +123,7 @@ impl SimulatedDisk {
     /// for later operations stay planned.
     pub fn wipe(&self) {
         let mut state = self.state();
-        state.pending.clear();
+        state.unsynced_changes.clear();
         (state.live, state.durable) = (Tree::default(), Tree::default());
         state.end_processes();
     }
@@ -147,7 +147,7 @@ impl SimulatedDisk {
     }
 
     /// A copy of this disk after a crash that happens to lose nothing: everything in it is durable.
-    pub fn full_image(&self) -> SimulatedDisk {
+    pub fn image_with_all_changes(&self) -> SimulatedDisk {
         self.crash_image(|_| true)
     }
 
@@ -187,9 +187,9 @@ impl SimulatedDisk {
         self.state().plan_fault(kind, Failure::Error, nth);
     }
 
-    /// Like [`SimulatedDisk::fail_nth`], with the error of a full disk. Thin volumes and quotas may
-    /// report that only when a file is synced.
-    pub fn fail_nth_for_space(&self, kind: OpKind, nth: u64) {
+    /// Like [`SimulatedDisk::fail_nth`], with the error of a full disk. With thin provisioning or
+    /// quotas, a real disk might report that error only when a file is synced.
+    pub fn fail_nth_as_disk_full(&self, kind: OpKind, nth: u64) {
         self.state().plan_fault(kind, Failure::NoSpace, nth);
     }
 
@@ -199,18 +199,19 @@ impl SimulatedDisk {
         self.state().plan_fault(OpKind::Write, Failure::Partial, nth);
     }
 
-    /// Sets how many bytes are free; `None`: no limit. A write that needs more writes what fits,
-    /// and fails with `StorageFull`. With no byte left, no file, name or folder can be created
-    /// either. Removing files frees nothing, as if other programs used the space at once.
+    /// Sets how many bytes are free; `None`: no limit. If a write needs more, the part that fits is
+    /// written, and the write fails with `StorageFull`. With no byte left, no file, name or folder
+    /// can be created either. Removing files frees nothing, as if other programs used the space at
+    /// once.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
-        self.state().free = bytes;
+        self.state().free_bytes = bytes;
     }
 
     /// Lets some files be created and grow even when the disk is full (see
     /// [`SimulatedDisk::set_free_bytes`]). `FileKind::Snapshot` exempts snapshots; any other kind
     /// exempts all files except snapshots.
     pub fn exempt_from_space_limit(&self, kind: Option<FileKind>) {
-        self.state().room_for = kind;
+        self.state().exempt_kind = kind;
     }
 
     /// From now on every sync of a file waits until [`SimulatedDisk::release_syncs`].
@@ -239,8 +240,8 @@ impl SimulatedDisk {
     pub fn heal(&self) {
         let mut state = self.state();
         state.planned_faults.clear();
-        state.free = None;
-        state.room_for = None;
+        state.free_bytes = None;
+        state.exempt_kind = None;
     }
 
     // Changes from outside the simulated processes. They do not count as operations.
@@ -341,8 +342,8 @@ impl SimulatedDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // If a test panics while it holds the lock, its files are dropped and take the lock again.
-        // A second panic would abort the process and hide the first message.
+        // Ignore poisoning. If a test panics while it holds the lock, dropping its open files takes
+        // the lock again. A second panic would abort the process and hide the first message.
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,5 @@
-//! The names of files and folders, and changes to them, which can be applied one by one.
+//! The names of the files and folders on the simulated disk. Changes to the names are separate
+//! values, so that a crash can keep some and lose others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -56,7 +56,8 @@ impl Rng {
 
     /// True with a probability of `ppm` parts per million.
     pub fn chance_ppm(&mut self, ppm: u32) -> bool {
-        // Nothing is drawn for a chance of 0, so a fault that is off does not change the stream.
+        // Nothing is drawn for a chance of 0, so a disabled fault does not affect the later
+        // numbers.
         0 < ppm && self.below(1_000_000) < u64::from(ppm)
     }
 

@@ -3,8 +3,9 @@
 //! A node must report such damage when it starts, but it cannot distinguish all damage from the
 //! effects of a crash: if the last batch of the log becomes zeroes, it looks as if it had never
 //! been written. So rot that looks like a missing write is applied only to bytes that are *proven*:
-//! something durable was written after them. A file rots only once, because more rot could destroy
-//! the proof. Bytes that are not durable never rot.
+//! something durable was written after them, which shows that they had reached the disk. A file
+//! rots only once, because more rot could destroy that later write. Bytes that are not durable
+//! never rot.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +83,7 @@ impl Default for FileEncoding {
     }
 }
 
-/// Damages one file; `None` when there is none that may be damaged in this way.
+/// Damages one file; `None` when no file is suitable for this kind of damage.
 pub(super) fn rot(state: &mut State, rot: Rot, kind: FileKind) -> Option<DamagedFile> {
     let mut candidates = candidates(state, kind);
     candidates.retain(|candidate| match rot {
@@ -115,20 +116,20 @@ pub(super) fn rot(state: &mut State, rot: Rot, kind: FileKind) -> Option<Damaged
             let last_batch: Vec<u64> =
                 chosen.in_use.iter().copied().filter(|it| chosen.proven_end <= *it).collect();
             let in_last_batch = !last_batch.is_empty() && rng.coin();
-            // A quarter of the other flips go to the header. It identifies the file, but is too
-            // small to be hit often by chance.
+            // A quarter of the other flips go to the header. The header identifies the file, but is
+            // too small to be hit often by chance.
             let sector = match chosen.in_use.first() {
                 _ if in_last_batch => *rng.pick(&last_batch),
                 Some(header) if rng.below(4) == 0 => *header,
                 _ => *rng.pick(&chosen.in_use),
             };
-            let bit = flip(file, sector, sector < chosen.proven_end, rng.bits());
+            let bit = flip_random_bit(file, sector, sector < chosen.proven_end, rng.bits());
             sector * SECTOR_BYTES as u64 + bit / 8
         }
         Rot::Zero | Rot::Stale => {
             let proven: Vec<u64> = chosen.proven_sectors().collect();
             let sector = *rng.pick(&proven);
-            let stale = file.before.get(&sector).filter(|_| rot == Rot::Stale).cloned();
+            let stale = file.previous_bytes.get(&sector).filter(|_| rot == Rot::Stale).cloned();
             file.live.set_sector(sector, stale.as_deref());
             sector * SECTOR_BYTES as u64
         }
@@ -154,18 +155,18 @@ pub(super) fn rot(state: &mut State, rot: Rot, kind: FileKind) -> Option<Damaged
 
 /// The files that may be damaged.
 fn candidates(state: &State, kind: FileKind) -> Vec<Candidate> {
-    let last_used = last_used_segment(state);
+    let last_used_path = last_used_segment(state);
     let candidate = |(path, inode, file): (&String, u64, &File)| {
         let is_durable =
             |sector: &u64| !file.dirty.contains(*sector) && !file.sync_failed.contains(*sector);
         let in_use = file.live.sectors_in_use().map(|it| it.0).filter(is_durable).collect();
         let (mut proven_end, mut cut_len_min) = (u64::MAX, 0);
-        if kind == FileKind::Wal && last_used.as_ref().is_none_or(|last| last <= path) {
+        if kind == FileKind::Wal && last_used_path.as_ref().is_none_or(|last| last <= path) {
             let tail = file.durable();
-            proven_end = end_of_proven(&tail, state.file_encoding);
+            proven_end = first_unproven_sector(&tail, state.file_encoding);
             // Never cut off a batch. Otherwise the next write could restore the length of the file,
             // and nobody could detect that the batch is missing.
-            cut_len_min = end_of_use(&file.live).max(end_of_use(&tail));
+            cut_len_min = end_of_nonzero_data(&file.live).max(end_of_nonzero_data(&tail));
         }
         Candidate { path: path.clone(), inode, in_use, proven_end, cut_len_min }
     };
@@ -223,7 +224,7 @@ fn last_used_segment(state: &State) -> Option<String> {
 /// The first sector of a segment's last batch. All earlier sectors are known to be durable: the
 /// header page is synced before the segment is renamed, and each earlier batch is followed by
 /// another one.
-fn end_of_proven(segment: &Contents, file_encoding: FileEncoding) -> u64 {
+fn first_unproven_sector(segment: &Contents, file_encoding: FileEncoding) -> u64 {
     let mut bytes = vec![0; segment.len as usize];
     segment.read(0, &mut bytes);
     let bytes = (file_encoding.decode)(&bytes);
@@ -233,19 +234,19 @@ fn end_of_proven(segment: &Contents, file_encoding: FileEncoding) -> u64 {
     while end < bytes.len() as u64
         && let Ok(Some(batch)) = read_batch_header(&checksum, &bytes, end)
     {
-        (last, end) = (end, end + batch.extent());
+        (last, end) = (end, end + batch.padded_length());
     }
     (file_encoding.head_bytes + last) / SECTOR_BYTES as u64
 }
 
 /// The byte offset at which the last sector that is not all zero ends.
-fn end_of_use(contents: &Contents) -> u64 {
+fn end_of_nonzero_data(contents: &Contents) -> u64 {
     contents.sectors_in_use().last().map_or(0, |(sector, _)| (sector + 1) * SECTOR_BYTES as u64)
 }
 
 /// Flips a bit of a byte that is not zero, and returns the bit's position in the sector. A sector
-/// that is not proven never becomes all zero.
-fn flip(file: &mut File, sector: u64, is_proven: bool, random: u64) -> u64 {
+/// that is not proven never becomes all zero, because that would look like a write lost in a crash.
+fn flip_random_bit(file: &mut File, sector: u64, is_proven: bool, random: u64) -> u64 {
     let mut bytes: Sector = *file.live.sector(sector).expect("the sector is in use");
     let from = random as usize % SECTOR_BYTES;
     let at = (0..SECTOR_BYTES)
@@ -291,11 +292,13 @@ fn misdirection_sources(state: &State, target: (u64, u64)) -> Vec<(u64, u64, boo
     sources
 }
 
+/// Copies the sector `from` over the sector `to`; both are (inode, sector number). With
+/// `becomes_stale`, `from` also reverts to the bytes that it had before its last write.
 fn misdirect(state: &mut State, to: (u64, u64), from: (u64, u64), becomes_stale: bool) {
     let file = state.file(from.0);
     let bytes = *file.live.sector(from.1).expect("the sector is in use");
     if becomes_stale {
-        let stale = file.before.get(&from.1).cloned();
+        let stale = file.previous_bytes.get(&from.1).cloned();
         file.live.set_sector(from.1, stale.as_deref());
         file.is_damaged = true;
     }

@@ -23,7 +23,7 @@ pub(super) struct State {
     /// The files and folders as of the last sync of each folder.
     pub(super) durable: Tree,
     /// The changes that were applied to `live` but not yet to `durable`, oldest first.
-    pub(super) pending: Vec<Change>,
+    pub(super) unsynced_changes: Vec<Change>,
     /// The newest process; the first is number 1.
     pub(super) newest_process: u64,
     /// Processes up to this one have ended.
@@ -37,19 +37,20 @@ pub(super) struct State {
     pub(super) has_stopped: bool,
     pub(super) planned_faults: Vec<PlannedFault>,
     /// How many bytes are free; `None`: no limit.
-    pub(super) free: Option<u64>,
-    /// Which files are exempt from the `free` limit: snapshots (`FileKind::Snapshot`), or all other
-    /// files (any other kind).
-    pub(super) room_for: Option<FileKind>,
+    pub(super) free_bytes: Option<u64>,
+    /// Which files are exempt from the `free_bytes` limit: snapshots (`FileKind::Snapshot`), or all
+    /// other files (any other kind).
+    pub(super) exempt_kind: Option<FileKind>,
     pub(super) hold_syncs: bool,
     /// The files whose syncs wait because of `hold_syncs`.
     pub(super) held_syncs: Vec<Arc<str>>,
     pub(super) file_encoding: FileEncoding,
     pub(super) random: RandomStreams,
+    /// How many operations that change the disk were started.
     pub(super) ops: u64,
     pub(super) log: VecDeque<Op>,
     /// A digest of the operations so far.
-    history: u64,
+    ops_digest: u64,
 }
 
 /// The random streams of the disk. They are independent, so a draw from one stream does not affect
@@ -89,22 +90,22 @@ impl State {
             last_inode: 0,
             live: Tree::default(),
             durable: Tree::default(),
-            pending: Vec::new(),
+            unsynced_changes: Vec::new(),
             newest_process: 1,
             last_ended_process: 0,
             locks: BTreeMap::new(),
             ops_left: None,
             has_stopped: false,
             planned_faults: Vec::new(),
-            free: None,
-            room_for: None,
+            free_bytes: None,
+            exempt_kind: None,
             hold_syncs: false,
             held_syncs: Vec::new(),
             file_encoding: FileEncoding::default(),
             random: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
             ops: 0,
             log: VecDeque::new(),
-            history: 0,
+            ops_digest: 0,
         }
     }
 
@@ -138,13 +139,13 @@ impl State {
 
     /// Begins an operation that changes the disk: counts and logs it. Fails if its process has
     /// ended, or if a fault was planned for it.
-    pub(super) fn begin(&mut self, process: u64, kind: OpKind, path: &str) -> io::Result<()> {
-        self.count(process, kind, path.into(), 0, 0)?;
+    pub(super) fn begin_op(&mut self, process: u64, kind: OpKind, path: &str) -> io::Result<()> {
+        self.record_op(process, kind, path.into(), 0, 0)?;
         self.check_planned_faults(kind)
     }
 
-    /// Counts and logs an operation like [`State::begin`], but ignores planned faults.
-    pub(super) fn count(
+    /// Counts and logs an operation like [`State::begin_op`], but ignores planned faults.
+    pub(super) fn record_op(
         &mut self,
         process: u64,
         kind: OpKind,
@@ -161,7 +162,7 @@ impl State {
             self.log.pop_front();
         }
         let numbers = offset.rotate_left(24) ^ (bytes << 3) ^ kind as u64;
-        self.history = XxHash64::oneshot(self.history ^ numbers, path.as_bytes());
+        self.ops_digest = XxHash64::oneshot(self.ops_digest ^ numbers, path.as_bytes());
         self.log.push_back(Op { number: self.ops, kind, path, offset, bytes });
         Ok(())
     }
@@ -198,7 +199,7 @@ impl State {
 
     /// Fails if there is no room for a new name, file or folder.
     pub(super) fn check_room(&self, path: &str) -> io::Result<()> {
-        if self.free == Some(0) && !self.has_room_for(path) {
+        if self.free_bytes == Some(0) && !self.is_exempt_from_limit(path) {
             Err(disk_full_error())
         } else {
             Ok(())
@@ -206,20 +207,20 @@ impl State {
     }
 
     /// Whether this file may be created and grow even on a full disk.
-    fn has_room_for(&self, path: &str) -> bool {
+    fn is_exempt_from_limit(&self, path: &str) -> bool {
         let is_snapshot = path.starts_with("snap/");
-        self.room_for.is_some_and(|kind| is_snapshot == (kind == FileKind::Snapshot))
+        self.exempt_kind.is_some_and(|kind| is_snapshot == (kind == FileKind::Snapshot))
     }
 
     /// Uses up `bytes` of free space for a file that grows. Returns how many of `bytes` did not
     /// fit.
-    pub(super) fn take_free(&mut self, path: &str, bytes: u64) -> u64 {
-        if self.has_room_for(path) {
+    pub(super) fn use_free_bytes(&mut self, path: &str, bytes: u64) -> u64 {
+        if self.is_exempt_from_limit(path) {
             return 0;
         }
-        let Some(free) = &mut self.free else { return 0 };
-        let missing = bytes.saturating_sub(*free);
-        *free -= bytes - missing;
+        let Some(free_bytes) = &mut self.free_bytes else { return 0 };
+        let missing = bytes.saturating_sub(*free_bytes);
+        *free_bytes -= bytes - missing;
         missing
     }
 
@@ -253,12 +254,12 @@ impl State {
 
     pub(super) fn change(&mut self, change: Change) {
         self.live.apply(&change);
-        self.pending.push(change);
+        self.unsynced_changes.push(change);
     }
 
     pub(super) fn sync_dir(&mut self, dir: &str) {
         let durable = &mut self.durable;
-        self.pending.retain(|change| {
+        self.unsynced_changes.retain(|change| {
             if change.dir() != dir {
                 return true;
             }
@@ -268,8 +269,8 @@ impl State {
         self.free_unreachable();
     }
 
-    /// Frees the files that no process has open, and that have no name and cannot get one back
-    /// through a crash.
+    /// Frees the files that no process has open, and that have no name, neither now nor after any
+    /// possible crash.
     pub(super) fn free_unreachable(&mut self) {
         let reachable = self.reachable();
         self.files.retain(|inode, file| 0 < file.handles || reachable.binary_search(inode).is_ok());
@@ -278,16 +279,17 @@ impl State {
     /// Files that have a name, or may have one after a crash. Sorted, without duplicates.
     pub(super) fn reachable(&self) -> Vec<u64> {
         let named = self.live.names.values().chain(self.durable.names.values()).copied();
-        let mut all = Vec::from_iter(named.chain(self.pending.iter().filter_map(Change::inode)));
+        let mut all =
+            Vec::from_iter(named.chain(self.unsynced_changes.iter().filter_map(Change::inode)));
         all.sort_unstable();
         all.dedup();
         all
     }
 
     pub(super) fn digest(&self) -> u64 {
-        let mut digest = XxHash64::with_seed(self.history);
-        for (file, tree) in [("live", &self.live), ("durable", &self.durable)] {
-            digest.write(file.as_bytes());
+        let mut digest = XxHash64::with_seed(self.ops_digest);
+        for (label, tree) in [("live", &self.live), ("durable", &self.durable)] {
+            digest.write(label.as_bytes());
             for dir in &tree.dirs {
                 digest.write(dir.as_bytes());
             }
@@ -308,7 +310,7 @@ impl State {
                 digest.write_u64(sector);
                 digest.write(earlier.as_ref().map_or(&[], |bytes| &bytes[..]));
             }
-            for (sector, bytes) in &file.before {
+            for (sector, bytes) in &file.previous_bytes {
                 digest.write_u64(*sector);
                 digest.write(&bytes[..]);
             }

@@ -27,10 +27,10 @@
 //! ```
 //!
 //! The body is the same on every node that has the snapshot: it is transferred unchanged, by byte
-//! offset. The header is different on each node. The digest in the `SnapshotMeta` is XXH64 with
-//! seed 0 of the whole body, footer included. Integers are little-endian. In all future formats the
-//! magic, the format, the length and the position of the CRC stay the same, so that a newer file is
-//! not mistaken for a damaged one.
+//! offset. The header is different on each node, because it contains the node id. The digest in the
+//! `SnapshotMeta` is XXH64 with seed 0 of the whole body, footer included. Integers are
+//! little-endian. In all future formats the magic, the format, the length and the position of the
+//! CRC stay the same, so that a newer file is not mistaken for a damaged one.
 
 use crate::codec;
 use crate::state_machine::PIECE_BYTES_MAX;
@@ -52,8 +52,8 @@ pub const RECORD_HEAD_BYTES: usize = 8;
 pub const FOOTER_BYTES: usize = 24;
 
 const MAGIC: &[u8; 8] = b"RAFTSNAP";
-const CRC_AT: usize = 36;
-const META_AT: usize = 40;
+const CRC_OFFSET: usize = 36;
+const META_OFFSET: usize = 40;
 const HEADER_BYTES_MAX: usize = codec::HEAD_BYTES_MAX + PAGE_BYTES;
 
 /// The cluster and the node to which files belong. Files with a different owner are refused.
@@ -117,30 +117,30 @@ pub fn parse_file_name(name: &str) -> Option<LogPosition> {
     let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
     let (index, term) = (index.parse().ok()?, term.parse().ok()?);
     let position = LogPosition::new(Index(index), Term(term));
-    // Only exactly this spelling: `05-2.snap` is not one of ours.
+    // Accept only the exact spelling of `file_name`: `05-2.snap` is not one of our files.
     (file_name(position) == name).then_some(position)
 }
 
 /// Encodes the header, in whole pages. Its length depends only on `meta.membership`.
 pub fn encode_header(owner: FileOwner, meta: &SnapshotMeta) -> Vec<u8> {
     let meta = codec::encode_snapshot_meta(meta);
-    let length = (META_AT + meta.len()).next_multiple_of(PAGE_BYTES);
+    let length = (META_OFFSET + meta.len()).next_multiple_of(PAGE_BYTES);
     let mut bytes = vec![0; length];
     bytes[..8].copy_from_slice(MAGIC);
     bytes[8..12].copy_from_slice(&FORMAT.to_le_bytes());
     bytes[12..16].copy_from_slice(&(length as u32).to_le_bytes());
     bytes[16..24].copy_from_slice(&owner.cluster.0.to_le_bytes());
     bytes[24..32].copy_from_slice(&owner.node.0.to_le_bytes());
-    bytes[32..CRC_AT].copy_from_slice(&(meta.len() as u32).to_le_bytes());
-    bytes[META_AT..META_AT + meta.len()].copy_from_slice(&meta);
-    let crc = crc_without_field(&bytes, CRC_AT);
-    bytes[CRC_AT..META_AT].copy_from_slice(&crc.to_le_bytes());
+    bytes[32..CRC_OFFSET].copy_from_slice(&(meta.len() as u32).to_le_bytes());
+    bytes[META_OFFSET..META_OFFSET + meta.len()].copy_from_slice(&meta);
+    let crc = crc_without_field(&bytes, CRC_OFFSET);
+    bytes[CRC_OFFSET..META_OFFSET].copy_from_slice(&crc.to_le_bytes());
     bytes
 }
 
 /// Reads the header's length from its first page. `file` is the file name for error messages.
 pub fn header_length(page: &[u8], file: &str) -> Result<usize, StorageError> {
-    assert_eq!(page.len(), PAGE_BYTES, "the caller passes exactly one page");
+    assert_eq!(page.len(), PAGE_BYTES, "the caller must pass exactly one page");
     if !page.starts_with(MAGIC) {
         let found = String::from_utf8_lossy(&page[..MAGIC.len()]).into_owned();
         return Err(StorageError::damage(file, 0, "the magic RAFTSNAP", format!("{found:?}")));
@@ -160,10 +160,15 @@ pub fn decode_header(
     owner: FileOwner,
     file: &str,
 ) -> Result<SnapshotMeta, StorageError> {
-    let (computed, stored) = (crc_without_field(bytes, CRC_AT), u32_at(bytes, CRC_AT));
+    let (computed, stored) = (crc_without_field(bytes, CRC_OFFSET), u32_at(bytes, CRC_OFFSET));
     if computed != stored {
         let expected = format!("CRC {computed:08x} of the header");
-        return Err(StorageError::damage(file, CRC_AT as u64, expected, format!("{stored:08x}")));
+        return Err(StorageError::damage(
+            file,
+            CRC_OFFSET as u64,
+            expected,
+            format!("{stored:08x}"),
+        ));
     }
     // The CRC matches, so the bytes are as some version of this program wrote them.
     let format = u32_at(bytes, 8);
@@ -172,12 +177,12 @@ pub fn decode_header(
     }
     let (cluster, node) = (ClusterId(u64_at(bytes, 16)), NodeId(u64_at(bytes, 24)));
     owner.check(FileOwner { cluster, node }, file)?;
-    let end = META_AT.saturating_add(u32_at(bytes, 32) as usize);
-    let meta = bytes.get(META_AT..end).ok_or_else(|| {
+    let end = META_OFFSET.saturating_add(u32_at(bytes, 32) as usize);
+    let meta = bytes.get(META_OFFSET..end).ok_or_else(|| {
         StorageError::damage(file, 32, "metadata inside the header", format!("its end at {end}"))
     })?;
     codec::decode_snapshot_meta(meta).map_err(|error| {
-        StorageError::damage(file, META_AT as u64, "valid metadata", error.to_string())
+        StorageError::damage(file, META_OFFSET as u64, "valid metadata", error.to_string())
     })
 }
 
@@ -226,6 +231,6 @@ pub fn record_crc(piece: &[u8]) -> u32 {
 /// Decodes the footer, if its CRC is correct.
 pub fn decode_footer(bytes: &[u8]) -> Option<Footer> {
     let crc = crc_without_field(&bytes[..FOOTER_BYTES], 4);
-    let whole = u32_at(bytes, 4) == crc && u32_at(bytes, 0) == 0;
-    whole.then(|| Footer { pieces: u64_at(bytes, 8), digest: u64_at(bytes, 16) })
+    let is_valid = u32_at(bytes, 4) == crc && u32_at(bytes, 0) == 0;
+    is_valid.then(|| Footer { pieces: u64_at(bytes, 8), digest: u64_at(bytes, 16) })
 }

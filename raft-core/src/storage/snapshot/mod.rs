@@ -7,8 +7,8 @@
 //! name was once complete, and only a fault of the disk can have damaged it since. The file is
 //! checked for damage whenever it is used.
 //!
-//! A snapshot is not valid until the log contains its *mark*, a record that names it. The caller
-//! writes these marks, and must not remove a snapshot that is still needed.
+//! A snapshot is not valid until the log contains its *mark*, a record that names the snapshot. The
+//! caller writes these marks, and must not remove a snapshot that is still needed.
 
 mod format;
 mod read;
@@ -57,19 +57,19 @@ struct SendingFile {
 /// How many files stay open for sending, so that they are not verified again for each chunk.
 ///
 /// An open file can still become unreadable: a large file is removed by truncating it in steps
-/// (`disk::SLICE_BYTES`). The transfer then begins again with a newer snapshot.
+/// (`disk::BYTES_PER_SYNC`). The transfer then begins again with a newer snapshot.
 const SENDING_FILES_MAX: usize = 2;
 
 impl SnapshotStore {
     /// Opens the snapshots on this disk. Creates the folder, durably, if it does not exist.
     pub fn open(disk: Arc<dyn Disk>, owner: FileOwner) -> Result<SnapshotStore, StorageError> {
-        let made = disk.create_dir(SNAPSHOT_DIR).and_then(|()| disk.sync_dir(""));
-        made.map_err(disk.failed("create", SNAPSHOT_DIR))?;
-        Ok(SnapshotStore::for_reading(disk, owner))
+        let created = disk.create_dir(SNAPSHOT_DIR).and_then(|()| disk.sync_dir(""));
+        created.map_err(disk.failed("create", SNAPSHOT_DIR))?;
+        Ok(SnapshotStore::open_read_only(disk, owner))
     }
 
     /// Opens the snapshots on this disk without changing anything. Their folder need not exist.
-    pub(super) fn for_reading(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
+    pub(super) fn open_read_only(disk: Arc<dyn Disk>, owner: FileOwner) -> SnapshotStore {
         let (receiving, sending) = (Mutex::new(None), Mutex::new(Vec::new()));
         let shared = StoreInner { disk, owner, receiving, sending };
         SnapshotStore { shared: Arc::new(shared) }
@@ -132,7 +132,7 @@ impl SnapshotStore {
     /// format (this program is too old). Also fails on an IO error while reading a header, because
     /// the check is then impossible. A damaged header is ignored: recovery decides from the log
     /// whether that snapshot is needed.
-    pub fn refuse_foreign(&self) -> Result<(), StorageError> {
+    pub fn refuse_foreign_files(&self) -> Result<(), StorageError> {
         for position in self.list()? {
             if let Err(error) = self.meta(position)
                 && matches!(
@@ -181,13 +181,13 @@ impl SnapshotStore {
     /// transfer begins, so that a damaged snapshot is never sent.
     pub fn read_chunk(&self, meta: &SnapshotMeta, offset: u64, length: u64) -> Option<Bytes> {
         let mut sending = self.shared.sending.lock().unwrap_or_else(PoisonError::into_inner);
-        // A follower may restart at offset 0 because it found damage. In that case do not reuse the
-        // open file, so that it is verified again.
-        let usable = |file: &SendingFile| {
+        // A follower might ask for offset 0 again because it found damage. In that case do not
+        // reuse the open file, so that the file is verified again.
+        let is_reusable = |file: &SendingFile| {
             file.reader.meta() == meta && (offset != 0 || !file.is_past_first_chunk)
         };
         let mut read = || -> Result<Option<Bytes>, StorageError> {
-            let mut file = match sending.iter().position(usable) {
+            let mut file = match sending.iter().position(is_reusable) {
                 Some(at) => sending.remove(at),
                 None => {
                     sending.retain(|file| file.reader.meta() != meta);
@@ -202,8 +202,8 @@ impl SnapshotStore {
             let is_last = offset.saturating_add(length) == meta.body_bytes;
             if data.is_some() && !is_last {
                 sending.push(file);
-                let unused = sending.len().saturating_sub(SENDING_FILES_MAX);
-                sending.drain(..unused);
+                let excess = sending.len().saturating_sub(SENDING_FILES_MAX);
+                sending.drain(..excess);
             }
             Ok(data)
         };
@@ -215,7 +215,7 @@ impl SnapshotStore {
 
     /// Removes a snapshot.
     pub fn remove(&self, position: LogPosition) -> Result<(), StorageError> {
-        self.remove_all(vec![file_name(position)])
+        self.remove_files(vec![file_name(position)])
     }
 
     /// Removes every snapshot that is not in `marked`, and all unfinished files. Only to be used
@@ -224,15 +224,15 @@ impl SnapshotStore {
         let unmarked = |position: LogPosition| !marked.contains(&position);
         let mut names = self.names()?;
         names.retain(|name| name.ends_with(".tmp") || parse_file_name(name).is_some_and(unmarked));
-        self.remove_all(names)
+        self.remove_files(names)
     }
 
-    fn remove_all(&self, names: Vec<String>) -> Result<(), StorageError> {
+    fn remove_files(&self, names: Vec<String>) -> Result<(), StorageError> {
         if names.is_empty() {
             return Ok(());
         }
         for name in names {
-            let path = in_dir(&name);
+            let path = path_in_snapshot_dir(&name);
             self.disk().remove(&path).map_err(self.disk().failed("remove", &path))?;
         }
         self.sync_dir()
@@ -255,15 +255,16 @@ impl SnapshotStore {
     }
 
     fn receiving(&self) -> MutexGuard<'_, Option<SnapshotReceiver>> {
-        // A panic while receiving leaves an incomplete file, which verification refuses.
+        // Poisoning can be ignored: a panic while receiving leaves an incomplete file, which
+        // verification refuses.
         self.shared.receiving.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn path_of(position: LogPosition) -> String {
-    in_dir(&file_name(position))
+    path_in_snapshot_dir(&file_name(position))
 }
 
-fn in_dir(name: &str) -> String {
+fn path_in_snapshot_dir(name: &str) -> String {
     format!("{SNAPSHOT_DIR}/{name}")
 }

@@ -29,12 +29,12 @@ pub struct SnapshotReader {
     /// Bytes of the body that were read ahead.
     buffer: Vec<u8>,
     /// How many bytes of `buffer` were already consumed.
-    used: usize,
+    consumed_bytes: usize,
     /// The position in the body of the first byte that is not consumed yet.
-    at: u64,
-    pieces: u64,
+    body_offset: u64,
+    piece_count: u64,
     digest: XxHash64,
-    ended: bool,
+    is_at_end: bool,
 }
 
 impl SnapshotStore {
@@ -95,11 +95,11 @@ impl SnapshotReader {
             meta,
             header_length,
             buffer: Vec::new(),
-            used: 0,
-            at: 0,
-            pieces: 0,
+            consumed_bytes: 0,
+            body_offset: 0,
+            piece_count: 0,
             digest: XxHash64::with_seed(0),
-            ended: false,
+            is_at_end: false,
         })
     }
 
@@ -114,7 +114,7 @@ impl SnapshotReader {
         self.yield_if_large();
         let Some(record_length) = self.next_record()? else { return Ok(None) };
         let piece = Bytes::copy_from_slice(&self.unconsumed()[RECORD_HEAD_BYTES..record_length]);
-        self.take_record(record_length);
+        self.consume_record(record_length);
         Ok(Some(piece))
     }
 
@@ -122,7 +122,7 @@ impl SnapshotReader {
     /// end.
     pub(super) fn check_piece(&mut self) -> Result<bool, StorageError> {
         let Some(record_length) = self.next_record()? else { return Ok(false) };
-        self.take_record(record_length);
+        self.consume_record(record_length);
         Ok(true)
     }
 
@@ -136,7 +136,7 @@ impl SnapshotReader {
     /// Reads the next record into the buffer, checks its CRC, and returns its length. Returns
     /// `None` at the end, after checking the footer.
     fn next_record(&mut self) -> Result<Option<usize>, StorageError> {
-        if self.ended {
+        if self.is_at_end {
             return Ok(None);
         }
         self.fill(RECORD_HEAD_BYTES, "a record")?;
@@ -158,13 +158,13 @@ impl SnapshotReader {
 
     /// Lets other threads run between the pieces of a large snapshot.
     fn yield_if_large(&self) {
-        if BUFFER_BYTES < self.at {
+        if BUFFER_BYTES < self.body_offset {
             yield_if_due();
         }
     }
 
-    fn take_record(&mut self, record_length: usize) {
-        self.pieces += 1;
+    fn consume_record(&mut self, record_length: usize) {
+        self.piece_count += 1;
         self.advance(record_length);
     }
 
@@ -193,54 +193,64 @@ impl SnapshotReader {
         let Some(footer) = decode_footer(self.unconsumed()) else {
             return Err(self.damage("a footer with a valid CRC".into(), "another CRC".into()));
         };
-        let (pieces, digest) = (self.pieces, self.digest.finish());
-        if (footer.pieces, footer.digest) != (pieces, digest) {
+        let (piece_count, digest) = (self.piece_count, self.digest.finish());
+        if (footer.pieces, footer.digest) != (piece_count, digest) {
             let expected = format!("{} pieces, digest {:016x}", footer.pieces, footer.digest);
-            return Err(self.damage(expected, format!("{pieces} pieces, digest {digest:016x}")));
+            return Err(
+                self.damage(expected, format!("{piece_count} pieces, digest {digest:016x}"))
+            );
         }
         self.advance(FOOTER_BYTES);
         let digest = self.digest.finish();
-        if self.at != self.meta.body_bytes || digest != self.meta.digest {
-            let SnapshotMeta { body_bytes, digest: named, .. } = self.meta;
-            let expected = format!("the end at body byte {body_bytes}, digest {named:016x}");
-            return Err(self.damage(expected, format!("{}, digest {digest:016x}", self.at)));
+        if self.body_offset != self.meta.body_bytes || digest != self.meta.digest {
+            let SnapshotMeta { body_bytes, digest: in_header, .. } = self.meta;
+            let expected = format!("the end at body byte {body_bytes}, digest {in_header:016x}");
+            return Err(
+                self.damage(expected, format!("{}, digest {digest:016x}", self.body_offset))
+            );
         }
-        self.ended = true;
+        self.is_at_end = true;
         Ok(())
     }
 
     fn unconsumed(&self) -> &[u8] {
-        &self.buffer[self.used..]
+        &self.buffer[self.consumed_bytes..]
     }
 
-    /// Makes sure that the buffer contains at least `need` unconsumed bytes.
-    fn fill(&mut self, need: usize, what: &str) -> Result<(), StorageError> {
-        let have = self.unconsumed().len();
-        if need <= have {
+    /// Makes sure that the buffer contains at least `needed_bytes` unconsumed bytes.
+    fn fill(&mut self, needed_bytes: usize, what: &str) -> Result<(), StorageError> {
+        let buffered_bytes = self.unconsumed().len();
+        if needed_bytes <= buffered_bytes {
             return Ok(());
         }
-        let left = self.meta.body_bytes - self.at;
-        if left < need as u64 {
-            return Err(
-                self.damage(format!("{what} of {need} bytes"), format!("only {left} bytes"))
-            );
+        let bytes_left = self.meta.body_bytes - self.body_offset;
+        if bytes_left < needed_bytes as u64 {
+            return Err(self.damage(
+                format!("{what} of {needed_bytes} bytes"),
+                format!("only {bytes_left} bytes"),
+            ));
         }
-        self.buffer.drain(..self.used);
-        self.used = 0;
-        let wanted = left.min(BUFFER_BYTES.max(need as u64));
+        self.buffer.drain(..self.consumed_bytes);
+        self.consumed_bytes = 0;
+        let wanted = bytes_left.min(BUFFER_BYTES.max(needed_bytes as u64));
         self.buffer.resize(wanted as usize, 0);
-        let from = self.header_length + self.at + have as u64;
-        let read = self.file.read_at(from, &mut self.buffer[have..]);
+        let from = self.header_length + self.body_offset + buffered_bytes as u64;
+        let read = self.file.read_at(from, &mut self.buffer[buffered_bytes..]);
         read.map_err(|error| StorageError::io(self.name.clone(), "read", error))
     }
 
     fn advance(&mut self, bytes: usize) {
-        self.digest.write(&self.buffer[self.used..self.used + bytes]);
-        self.used += bytes;
-        self.at += bytes as u64;
+        self.digest.write(&self.buffer[self.consumed_bytes..self.consumed_bytes + bytes]);
+        self.consumed_bytes += bytes;
+        self.body_offset += bytes as u64;
     }
 
     fn damage(&self, expected: String, found: String) -> StorageError {
-        StorageError::damage(self.name.clone(), self.header_length + self.at, expected, found)
+        StorageError::damage(
+            self.name.clone(),
+            self.header_length + self.body_offset,
+            expected,
+            found,
+        )
     }
 }

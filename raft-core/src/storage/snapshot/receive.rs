@@ -14,8 +14,9 @@ use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
 use crate::yielding::yield_if_due;
 
-/// How many bytes of a chunk are written before other threads may run: about 50 us of work.
-const STEP_BYTES: usize = 64 << 10;
+/// How many bytes of a chunk are written before this thread yields to others. That is about 50 us
+/// of work.
+const BYTES_PER_YIELD: usize = 64 << 10;
 
 /// Why a received snapshot was not accepted.
 #[derive(Clone, Debug)]
@@ -40,7 +41,7 @@ pub(super) struct SnapshotReceiver {
     tmp: TemporaryFile,
     header_length: u64,
     /// Everything before this offset of the body is in the file.
-    received: u64,
+    received_bytes: u64,
 }
 
 impl SnapshotReceiver {
@@ -59,7 +60,7 @@ impl SnapshotReceiver {
             meta: meta.clone(),
             tmp,
             header_length: header.len() as u64,
-            received: 0,
+            received_bytes: 0,
         })
     }
 
@@ -68,8 +69,8 @@ impl SnapshotReceiver {
     }
 
     pub(super) fn add_chunk(&mut self, offset: u64, data: &[u8]) -> Result<(), ReceiveError> {
-        if self.received < offset {
-            return Err(ReceiveError::Gap { expected: self.received, found: offset });
+        if self.received_bytes < offset {
+            return Err(ReceiveError::Gap { expected: self.received_bytes, found: offset });
         }
         let end = offset.saturating_add(data.len() as u64);
         if self.meta.body_bytes < end {
@@ -77,19 +78,21 @@ impl SnapshotReceiver {
                 format!("a chunk ends at {end}, but the body has {} bytes", self.meta.body_bytes);
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
-        for (number, step) in data.chunks(STEP_BYTES).enumerate() {
+        for (number, step) in data.chunks(BYTES_PER_YIELD).enumerate() {
             if 0 < number {
                 yield_if_due();
             }
-            self.tmp.write(self.header_length + offset + (number * STEP_BYTES) as u64, step)?;
+            self.tmp
+                .write(self.header_length + offset + (number * BYTES_PER_YIELD) as u64, step)?;
         }
-        self.received = self.received.max(end);
+        self.received_bytes = self.received_bytes.max(end);
         Ok(())
     }
 
     pub(super) fn finish(mut self) -> Result<(), ReceiveError> {
-        if self.received < self.meta.body_bytes {
-            let text = format!("only {} of {} bytes arrived", self.received, self.meta.body_bytes);
+        if self.received_bytes < self.meta.body_bytes {
+            let text =
+                format!("only {} of {} bytes arrived", self.received_bytes, self.meta.body_bytes);
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
         self.tmp.sync()?;
@@ -108,8 +111,8 @@ impl SnapshotReceiver {
 }
 
 impl ReceiveError {
-    /// No bytes of the snapshot `meta` were received. `other` is the snapshot that is being
-    /// received instead.
+    /// Builds the error for a snapshot `meta` of which no bytes were received. `other` is the
+    /// snapshot that is being received instead.
     pub(super) fn not_received(meta: &SnapshotMeta, other: Option<LogPosition>) -> ReceiveError {
         let instead = other.map_or(String::new(), |position| format!(", only of {position}"));
         let text = format!("no bytes of snapshot {} were received{instead}", meta.position);

@@ -12,7 +12,7 @@ use super::format::{
 use super::read::SnapshotReader;
 use super::{SNAPSHOT_DIR, SnapshotStore, path_of};
 use crate::membership::Membership;
-use crate::storage::disk::{DiskFile, SLICE_BYTES};
+use crate::storage::disk::{BYTES_PER_SYNC, DiskFile};
 use crate::storage::error::StorageError;
 use crate::types::LogPosition;
 use crate::write::SnapshotMeta;
@@ -97,14 +97,14 @@ impl SnapshotWriter {
         self.flush()?;
 
         let header = encode_header(self.snapshots.owner(), &self.meta);
-        assert_eq!(header.len() as u64, self.header_length, "the header's length is fixed");
+        assert_eq!(header.len() as u64, self.header_length, "the header's length must not change");
         self.tmp.write(0, &header)?;
         self.tmp.sync()?;
         let reader = SnapshotReader::open(&self.snapshots, self.tmp.path())?;
         assert_eq!(
             *reader.meta(),
             self.meta,
-            "a header with a correct CRC is the one just written"
+            "the header that was read back differs from the one just written"
         );
         Ok(SealedSnapshot { tmp: self.tmp, reader, is_checked: false })
     }
@@ -127,8 +127,8 @@ pub struct SealedSnapshot {
 }
 
 impl SealedSnapshot {
-    /// Reads the next piece back and checks it; returns `false` at the end, if all pieces were
-    /// correct.
+    /// Reads the next piece back and checks it; returns `false` when no piece is left. A damaged
+    /// piece is an error.
     pub fn check_piece(&mut self) -> Result<bool, StorageError> {
         self.is_checked = !self.reader.check_piece()?;
         Ok(!self.is_checked)
@@ -152,8 +152,8 @@ pub(super) struct TemporaryFile {
     snapshots: SnapshotStore,
     path: String,
     file: Box<dyn DiskFile>,
-    unsynced: u64,
-    published: bool,
+    unsynced_bytes: u64,
+    is_published: bool,
 }
 
 impl TemporaryFile {
@@ -166,24 +166,24 @@ impl TemporaryFile {
         disk.remove_if_exists(&path).map_err(disk.failed("remove", &path))?;
         let file = disk.create(&path).map_err(disk.failed("create", &path))?;
         let snapshots = snapshots.clone();
-        Ok(TemporaryFile { snapshots, path, file, unsynced: 0, published: false })
+        Ok(TemporaryFile { snapshots, path, file, unsynced_bytes: 0, is_published: false })
     }
 
     pub(super) fn path(&self) -> &str {
         &self.path
     }
 
-    /// Writes `bytes`, and syncs after every `SLICE_BYTES`, so that other files never wait long for
-    /// the disk.
+    /// Writes `bytes`, and syncs after every `BYTES_PER_SYNC`, so that other files never wait long
+    /// for the disk.
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         let written = self.file.write_at(offset, bytes);
         written.map_err(self.snapshots.disk().failed("write", &self.path))?;
-        self.unsynced += bytes.len() as u64;
-        if SLICE_BYTES <= self.unsynced { self.sync() } else { Ok(()) }
+        self.unsynced_bytes += bytes.len() as u64;
+        if BYTES_PER_SYNC <= self.unsynced_bytes { self.sync() } else { Ok(()) }
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StorageError> {
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
         self.file.sync().map_err(self.snapshots.disk().failed("sync", &self.path))
     }
 
@@ -191,19 +191,19 @@ impl TemporaryFile {
     pub(super) fn publish(&mut self, position: LogPosition) -> Result<(), StorageError> {
         let (disk, path) = (self.snapshots.disk(), path_of(position));
         disk.rename(&self.path, &path).map_err(disk.failed("rename", &path))?;
-        self.published = true;
+        self.is_published = true;
         self.snapshots.sync_dir()
     }
 }
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        if self.published {
+        if self.is_published {
             return;
         }
         let disk = self.snapshots.disk();
         if let Err(error) = disk.remove(&self.path) {
-            // The next start removes it.
+            // The file is then removed at the next start.
             log::warn!("could not remove {}: {error}", disk.describe(&self.path));
         }
     }

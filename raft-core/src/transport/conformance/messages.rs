@@ -1,4 +1,5 @@
-//! Conformance checks for how a transport delivers Raft messages.
+//! Conformance checks for how a transport delivers Raft messages. Each check has a *rule*: a text
+//! that describes the correct behaviour, and is reported if the check fails.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,11 +16,12 @@ use crate::transport::{Endpoint, Transport};
 use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
 use crate::write::SnapshotMeta;
 
-/// A message may be lost, so it is sent again after this time.
+/// A message might be lost, so it is sent again after this time.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 /// This many appends of 1 MiB are sent to a peer that has stopped reading. A bounded queue must
 /// drop some of them.
 const FLOOD_APPENDS: u64 = 1024;
+/// An arbitrary log position, used as the last entry in the messages of these checks.
 const LAST: LogPosition = LogPosition { index: Index(5), term: Term(2) };
 
 /// A `Recorder` (a fake node that records messages) with its transport. Dropping it ends both, as
@@ -36,7 +38,7 @@ pub fn check_messages<T: Transport>(
     let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
     every_kind_arrives(&one, &two)?;
     ensure(
-        lock(&one.0.down).is_empty() && lock(&two.0.down).is_empty(),
+        lock(&one.0.peers_down).is_empty() && lock(&two.0.peers_down).is_empty(),
         "a running peer is not reported as down",
     )?;
     a_stuck_peer_delays_nothing_else(&one, &two)?;
@@ -64,7 +66,7 @@ pub fn check_peer_down<T: Transport>(
     let [one, two] = [1, 2].map(|id| Process::start(id, &addresses, &mut start));
     one.exchange(&two, "a heartbeat and its reply arrive", &message(1, heartbeat()))?;
     drop(one);
-    eventually("a peer that has ended is reported", || lock(&two.0.down).contains(&NodeId(1)))
+    eventually("a peer that has ended is reported", || lock(&two.0.peers_down).contains(&NodeId(1)))
 }
 
 fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
@@ -99,18 +101,19 @@ fn every_kind_arrives(one: &Process, two: &Process) -> Result<(), BrokenRule> {
 fn a_stuck_peer_delays_nothing_else(one: &Process, two: &Process) -> Result<(), BrokenRule> {
     let command = Bytes::from(vec![7; 1 << 20]);
     let flood = 100..100 + FLOOD_APPENDS;
-    two.0.is_held.store(true, Ordering::SeqCst);
+    two.0.is_blocking.store(true, Ordering::SeqCst);
     let first = message(99, append(&command));
     one.send_until("an append arrives", &first, || two.has_received(&first))?;
     let appends = flood.clone().map(|id| message(id, append(&command))).collect();
     one.send("`send` returns while the receiver is blocked", appends)?;
     one.exchange(two, "heartbeats do not wait behind appends", &message(98, heartbeat()))?;
-    two.0.is_held.store(false, Ordering::SeqCst);
+    two.0.is_blocking.store(false, Ordering::SeqCst);
     one.exchange(two, "appends arrive again after a pause", &message(97, append(&Bytes::new())))?;
     let arrived = lock(&two.0.received).iter().filter(|it| flood.contains(&it.id)).count();
-    // A transport that delivers on the sender's thread has no queue.
+    // A transport that delivers on the sender's thread is never blocked here. It has no queue, so
+    // it does not have to drop appends.
     ensure(
-        !two.0.has_held.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS,
+        !two.0.has_blocked.load(Ordering::SeqCst) || (arrived as u64) < FLOOD_APPENDS,
         "queues are bounded",
     )
 }
@@ -166,7 +169,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.0.is_held.store(false, Ordering::SeqCst);
+        self.0.is_blocking.store(false, Ordering::SeqCst);
         let node = Arc::clone(&self.0);
         // A transport that is stuck in `send` has already failed a check, so ignore the result.
         let _ = run_with_timeout("", move || {

@@ -4,7 +4,8 @@
 //! ```
 //! use raft_core::transport::{TcpTransport, conformance};
 //!
-//! conformance::check_member_transport(|| TcpTransport::bind("127.0.0.1:0").expect("a free port"))?;
+//! conformance::check_member_transport(|| TcpTransport::bind("127.0.0.1:0").expect("a free
+//! port"))?;
 //! # Ok::<(), conformance::BrokenRule>(())
 //! ```
 //!
@@ -34,8 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokenRule(pub String);
 
-/// Checks messages ([`check_messages`]) and requests. `bind` returns a new transport each time, at a
-/// new address.
+/// Checks messages ([`check_messages`]) and requests. `bind` returns a new transport each time, at
+/// a new address.
 pub fn check_member_transport<T: MemberTransport>(
     mut bind: impl FnMut() -> T,
 ) -> Result<(), BrokenRule> {
@@ -70,6 +71,7 @@ impl<T: MemberTransport> Drop for CloseOnDrop<T> {
     }
 }
 
+/// Reports `rule` as broken unless `holds` is true. `rule` describes the *correct* behaviour.
 fn ensure(holds: bool, rule: &str) -> Result<(), BrokenRule> {
     if holds { Ok(()) } else { Err(BrokenRule(rule.to_owned())) }
 }
@@ -92,6 +94,7 @@ fn run_with_timeout<R: Send + 'static>(
 ) -> Result<R, BrokenRule> {
     let thread = thread::spawn(work);
     eventually(rule, || thread.is_finished())?;
+    // `join` fails only if `work` has panicked, which also counts as breaking the rule.
     thread.join().map_err(|_| BrokenRule(format!("{rule}, without a panic")))
 }
 

@@ -14,7 +14,7 @@ use crate::node::lock;
 use crate::transport::{Endpoint, Transport};
 use crate::types::{ClusterId, Index, NodeId};
 
-/// The request that is answered only once `Recorder::is_held` is cleared.
+/// The request that is answered only once `Recorder::is_blocking` is cleared.
 pub(super) const SLOW_REQUEST: &[u8] = b"slow";
 
 pub(super) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
@@ -30,11 +30,12 @@ pub(super) struct Recorder {
     pub(super) transport: Mutex<Option<Box<dyn Transport>>>,
     pub(super) received: Mutex<Vec<Message>>,
     pub(super) requests: Mutex<Vec<Bytes>>,
-    pub(super) down: Mutex<Vec<NodeId>>,
+    /// The peers that the transport has reported as down.
+    pub(super) peers_down: Mutex<Vec<NodeId>>,
     /// While set, threads that deliver an append or `SLOW_REQUEST` are blocked.
-    pub(super) is_held: AtomicBool,
-    /// Whether `is_held` has ever blocked a thread.
-    pub(super) has_held: AtomicBool,
+    pub(super) is_blocking: AtomicBool,
+    /// Whether `is_blocking` has ever blocked a thread.
+    pub(super) has_blocked: AtomicBool,
 }
 
 impl Recorder {
@@ -45,9 +46,9 @@ impl Recorder {
             transport: Mutex::default(),
             received: Mutex::default(),
             requests: Mutex::default(),
-            down: Mutex::default(),
-            is_held: AtomicBool::new(false),
-            has_held: AtomicBool::new(false),
+            peers_down: Mutex::default(),
+            is_blocking: AtomicBool::new(false),
+            has_blocked: AtomicBool::new(false),
         })
     }
 
@@ -59,9 +60,9 @@ impl Recorder {
         IS_SENDING.set(was_sending);
     }
 
-    fn wait_while_held(&self) {
-        while self.is_held.load(Ordering::SeqCst) && !IS_SENDING.get() {
-            self.has_held.store(true, Ordering::SeqCst);
+    fn wait_while_blocking(&self) {
+        while self.is_blocking.load(Ordering::SeqCst) && !IS_SENDING.get() {
+            self.has_blocked.store(true, Ordering::SeqCst);
             thread::sleep(Duration::from_millis(1));
         }
     }
@@ -86,7 +87,7 @@ impl Endpoint for Recorder {
                 (reply_to(&message), matches!(message.body, Body::Append { .. }));
             lock(&self.received).push(message);
             if is_append {
-                self.wait_while_held();
+                self.wait_while_blocking();
             }
             if let Some(reply) = reply {
                 self.send(vec![reply]);
@@ -98,13 +99,13 @@ impl Endpoint for Recorder {
     fn answer(&self, request: Bytes) -> Bytes {
         lock(&self.requests).push(request.clone());
         if request == SLOW_REQUEST {
-            self.wait_while_held();
+            self.wait_while_blocking();
         }
         request.iter().rev().copied().collect()
     }
 
     fn peer_down(&self, peer: NodeId) {
-        lock(&self.down).push(peer);
+        lock(&self.peers_down).push(peer);
     }
 }
 

@@ -8,8 +8,9 @@
 //! acceptor -> HMAC-SHA-256(secret, "acceptor" | both lines above)
 //! ```
 //!
-//! The opener sends its proof first. So a stranger who connects never receives an HMAC, which it
-//! could use to guess the secret offline.
+//! The *opener* is the end that connects, and the HMAC is its *proof*. The opener sends its proof
+//! first. So a stranger who connects never receives an HMAC, and cannot use one to guess the secret
+//! offline.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -36,7 +37,7 @@ pub(super) enum Purpose {
 /// the deadline. Callers read only when they expect bytes, so end of stream is an error.
 pub(super) struct DeadlineStream<'a> {
     stream: &'a TcpStream,
-    began: Instant,
+    started_at: Instant,
     timeout: Duration,
 }
 
@@ -48,15 +49,15 @@ pub(super) fn open(
     timeout: Duration,
 ) -> io::Result<TcpStream> {
     let stream = connect(address, timeout)?;
-    let mut timed = DeadlineStream::new(&stream, timeout);
+    let mut deadline_stream = DeadlineStream::new(&stream, timeout);
     let ours = greeting(purpose, access)?;
-    timed.write_all(&ours)?;
-    let (theirs, _) = read_greeting(&mut timed)?;
+    deadline_stream.write_all(&ours)?;
+    let (theirs, _) = read_greeting(&mut deadline_stream)?;
     check_both_or_neither_have_secret(&ours, &theirs)?;
     #[cfg(feature = "secret")]
     if let Access::Secret(secret) = access {
-        proof::write(&mut timed, secret, b"opener", [&ours, &theirs])?;
-        proof::check(&mut timed, secret, b"acceptor", [&ours, &theirs])?;
+        proof::write(&mut deadline_stream, secret, b"opener", [&ours, &theirs])?;
+        proof::check(&mut deadline_stream, secret, b"acceptor", [&ours, &theirs])?;
     }
     Ok(stream)
 }
@@ -68,15 +69,15 @@ pub(super) fn accept(
     timeout: Duration,
 ) -> io::Result<Purpose> {
     stream.set_nodelay(true)?;
-    let mut timed = DeadlineStream::new(stream, timeout);
-    let (theirs, purpose) = read_greeting(&mut timed)?;
+    let mut deadline_stream = DeadlineStream::new(stream, timeout);
+    let (theirs, purpose) = read_greeting(&mut deadline_stream)?;
     let ours = greeting(purpose, access)?;
-    timed.write_all(&ours)?;
+    deadline_stream.write_all(&ours)?;
     check_both_or_neither_have_secret(&ours, &theirs)?;
     #[cfg(feature = "secret")]
     if let Access::Secret(secret) = access {
-        proof::check(&mut timed, secret, b"opener", [&theirs, &ours])?;
-        proof::write(&mut timed, secret, b"acceptor", [&theirs, &ours])?;
+        proof::check(&mut deadline_stream, secret, b"opener", [&theirs, &ours])?;
+        proof::write(&mut deadline_stream, secret, b"acceptor", [&theirs, &ours])?;
     }
     Ok(purpose)
 }
@@ -161,7 +162,7 @@ mod proof {
 
 impl DeadlineStream<'_> {
     pub(super) fn new(stream: &TcpStream, timeout: Duration) -> DeadlineStream<'_> {
-        DeadlineStream { stream, began: Instant::now(), timeout }
+        DeadlineStream { stream, started_at: Instant::now(), timeout }
     }
 
     /// Calls `attempt` (a read or write) with the remaining time. Retries after a timeout or an
@@ -171,13 +172,13 @@ impl DeadlineStream<'_> {
         mut attempt: impl FnMut(Duration) -> io::Result<usize>,
     ) -> io::Result<usize> {
         loop {
-            let left = self.timeout.saturating_sub(self.began.elapsed());
+            let left = self.timeout.saturating_sub(self.started_at.elapsed());
             if left.is_zero() {
                 let text = format!("no answer within {:?}", self.timeout);
                 return Err(io::Error::new(io::ErrorKind::TimedOut, text));
             }
             match attempt(left) {
-                Err(error) if super::has_timed_out(&error) => {}
+                Err(error) if super::is_retryable(&error) => {}
                 result => return result,
             }
         }

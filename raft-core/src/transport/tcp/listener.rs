@@ -25,8 +25,8 @@ const CONNECTIONS_MAX: usize = 8 * MEMBERS_MAX;
 const READ_BYTES: usize = 64 << 10;
 /// A buffer that has grown beyond this is released once it is empty.
 const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
-/// The pauses before each attempt to connect to a peer whose connection broke. A dying process may
-/// still accept connections for a moment after its existing connections broke.
+/// The pauses before each attempt to connect to a peer whose connection broke. A dying process
+/// might still accept connections for a moment after its existing connections broke.
 const PROBE_PAUSES_MILLIS: [u64; 4] = [0, 5, 20, 60];
 
 /// The listening socket, and the connections that it has accepted.
@@ -61,15 +61,15 @@ impl Listener {
     /// accept thread exits.
     pub(super) fn close(&self) {
         drop(lock(&self.socket).take());
-        let mut own = self.local;
-        match own {
-            _ if !own.ip().is_unspecified() => {}
-            SocketAddr::V4(_) => own.set_ip(Ipv4Addr::LOCALHOST.into()),
-            SocketAddr::V6(_) => own.set_ip(Ipv6Addr::LOCALHOST.into()),
+        let mut own_address = self.local;
+        match own_address {
+            _ if !own_address.ip().is_unspecified() => {}
+            SocketAddr::V4(_) => own_address.set_ip(Ipv4Addr::LOCALHOST.into()),
+            SocketAddr::V6(_) => own_address.set_ip(Ipv6Addr::LOCALHOST.into()),
         }
-        // Connect to our own port to wake the thread that is blocked in `accept`. A refusal means
-        // that another connection has already woken it, and it has exited.
-        let wake = || match TcpStream::connect_timeout(&own, Duration::from_secs(1)) {
+        // Connect to our own port to wake the thread that is blocked in `accept`. If the connection
+        // is refused, another connection has already woken the thread, and the thread has exited.
+        let wake = || match TcpStream::connect_timeout(&own_address, Duration::from_secs(1)) {
             Ok(_) => true,
             Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
         };
@@ -78,7 +78,7 @@ impl Listener {
             let _ = thread.join();
         }
         for stream in lock(&self.accepted).values() {
-            // It may be closed already.
+            // Ignore errors: the connection might be closed already.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -104,7 +104,8 @@ fn start_reader(shared: &Arc<Shared>, number: u64, stream: TcpStream) -> io::Res
     let stream = Arc::new(stream);
     let (shared, for_thread) = (Arc::clone(shared), Arc::clone(&stream));
     thread::Builder::new().name("tcp-read".to_owned()).spawn(move || {
-        // The node's own code runs here too. If it panics, the connection must still be released.
+        // `serve` also runs the node's own code. If that code panics, the connection must still be
+        // released.
         let _ = catch_unwind(AssertUnwindSafe(|| serve(&shared, &for_thread)));
         lock(&shared.listener.accepted).remove(&number);
     })?;
@@ -123,13 +124,13 @@ fn serve(shared: &Shared, stream: &TcpStream) {
     if let (Err(error), Ok(from)) = (served, stream.peer_addr()) {
         // Connections break whenever a peer stops, and unknown clients must not flood the log. So
         // warn only about invalid data.
-        let is_damage = error.kind() == io::ErrorKind::InvalidData;
-        let level = if is_damage { log::Level::Warn } else { log::Level::Debug };
+        let is_invalid_data = error.kind() == io::ErrorKind::InvalidData;
+        let level = if is_invalid_data { log::Level::Warn } else { log::Level::Debug };
         log::log!(level, "closing the connection from {from}: {error}");
     }
     let _ = stream.shutdown(Shutdown::Both);
     if let Some(peer) = peer.filter(|_| is_control) {
-        probe(shared, peer);
+        report_if_peer_is_down(shared, peer);
     }
 }
 
@@ -144,7 +145,7 @@ fn read_messages(
     stream.set_write_timeout(Some(shared.options.timeout))?;
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_BYTES]);
-    let (mut last_pong_at, mut is_large) = (Instant::now(), false);
+    let (mut last_pong_at, mut is_buffer_large) = (Instant::now(), false);
     loop {
         let read = match stream.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -152,11 +153,12 @@ fn read_messages(
         };
         let Some(node) = shared.node().filter(|_| 0 < read) else { return Ok(()) };
         if PING_INTERVAL / 2 <= last_pong_at.elapsed() {
+            // The pong: one byte that tells the sender that its bytes arrive.
             stream.write_all(&[0])?;
             last_pong_at = Instant::now();
         }
         buffer.extend_from_slice(&chunk[..read]);
-        is_large |= KEPT_BUFFER_BYTES_MAX < buffer.len();
+        is_buffer_large |= KEPT_BUFFER_BYTES_MAX < buffer.len();
         let mut messages = Vec::new();
         loop {
             while buffer.starts_with(&PING) {
@@ -171,7 +173,7 @@ fn read_messages(
                 messages.push(message);
             }
         }
-        if buffer.is_empty() && std::mem::take(&mut is_large) {
+        if buffer.is_empty() && std::mem::take(&mut is_buffer_large) {
             buffer = BytesMut::new();
         }
         if !messages.is_empty() {
@@ -181,7 +183,7 @@ fn read_messages(
 }
 
 /// Tells the node if nobody listens at the peer's address any more.
-fn probe(shared: &Shared, peer: NodeId) {
+fn report_if_peer_is_down(shared: &Shared, peer: NodeId) {
     for pause in PROBE_PAUSES_MILLIS {
         thread::sleep(Duration::from_millis(pause));
         let Some(node) = shared.node() else { return };

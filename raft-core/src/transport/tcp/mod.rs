@@ -49,7 +49,7 @@ use crate::node::lock;
 ///
 /// Heartbeats and votes have a connection of their own, so they never wait behind entries or
 /// snapshots. Queues are bounded, and every frame has a checksum. The end of a peer's process is
-/// noticed at once. A failure of its machine or of the network is noticed after
+/// noticed at once. A failure of the peer's machine or of the network is noticed after
 /// [`TcpOptions::timeout`]. Nothing is encrypted: see [`Access`].
 #[derive(Clone)]
 pub struct TcpTransport {
@@ -59,7 +59,8 @@ pub struct TcpTransport {
 /// The settings of a [`TcpTransport`].
 #[derive(Clone, Debug)]
 pub struct TcpOptions {
-    /// `host:port` at which the other nodes reach this one. Default: the address that it listens on.
+    /// `host:port` at which the other nodes reach this one. Default: the address that the transport
+    /// listens on.
     pub advertise: Option<String>,
     /// Who may connect. Default: [`Access::Loopback`].
     pub access: Access,
@@ -86,9 +87,9 @@ pub enum Access {
     TrustedNetwork,
     /// Only nodes with the same secret of at least 16 *random* bytes. Needs the feature `secret`.
     ///
-    /// When a connection opens, both ends prove that they know the secret (HMAC-SHA-256 of two random
-    /// challenges); the secret itself is never sent. This keeps out strangers who can connect to the
-    /// port, and nodes of other clusters.
+    /// When a connection opens, both ends prove that they know the secret (HMAC-SHA-256 of two
+    /// random challenges); the secret itself is never sent. This keeps out strangers who can
+    /// connect to the port, and nodes of other clusters.
     ///
     /// The transport does **not** encrypt, and does not protect the bytes after the handshake.
     /// Whoever can read the traffic sees all data. Whoever can change or redirect it, or can listen
@@ -103,7 +104,7 @@ pub enum Access {
 struct Shared {
     options: TcpOptions,
     address: String,
-    /// Set from `listen` until `close`.
+    /// `Some` from the call of `listen` until the call of `close`.
     node: Mutex<Option<Arc<dyn Endpoint>>>,
     listener: listener::Listener,
     senders: sender::Senders,
@@ -277,7 +278,7 @@ fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
 }
 
 /// Whether a read or write merely timed out or was interrupted, so that it can be retried.
-fn has_timed_out(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut | Interrupted)
 }

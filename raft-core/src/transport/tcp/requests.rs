@@ -20,7 +20,8 @@ use crate::node::lock;
 use crate::transport::RequestError;
 
 /// How long a connection is kept for the next request. The longer a connection is idle, the more
-/// likely it has broken unnoticed, and then the outcome of the request would be unknown.
+/// likely it is to have broken unnoticed. A request on a broken connection would have an unknown
+/// outcome.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the answering side waits for the whole next request, and to write an answer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -51,11 +52,12 @@ pub(super) fn request(
         )
         .map_err(not_sent)?,
     };
-    let mut timed = DeadlineStream::new(&stream, timeout);
-    // If this fails, the end of the request was not written, so it can never be answered.
-    write_record(&mut timed, request).map_err(not_sent)?;
-    let answer =
-        read_record(&mut timed).map_err(|error| RequestError::NoAnswer(error.to_string()))?;
+    let mut deadline_stream = DeadlineStream::new(&stream, timeout);
+    // If this fails, the end of the request was not written, so the peer can never process the
+    // request.
+    write_record(&mut deadline_stream, request).map_err(not_sent)?;
+    let answer = read_record(&mut deadline_stream)
+        .map_err(|error| RequestError::NoAnswer(error.to_string()))?;
     if shared.node().is_some() {
         shared.idle.keep(address, stream);
     }

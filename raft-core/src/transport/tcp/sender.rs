@@ -1,6 +1,6 @@
 //! Sends messages. For each peer and purpose (control, log or snapshots) there is a bounded queue,
 //! a thread and a connection. They are created for the first message, and are dropped after
-//! `IDLE_MAX` without messages.
+//! `IDLE_TIMEOUT` without messages.
 //!
 //! TCP may take minutes to notice that a peer is gone, and just as long to resume after an
 //! interruption. So the sender pings, the receiver confirms with a pong that bytes arrive, and a
@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::handshake::{self, Purpose};
-use super::{PING, PING_INTERVAL, Shared, has_timed_out};
+use super::{PING, PING_INTERVAL, Shared, is_retryable};
 use crate::codec::FrameBuffer;
 use crate::message::Message;
 use crate::node::{lock, wait_timeout};
@@ -24,7 +24,7 @@ use crate::types::NodeId;
 /// The pause after a connection could not be opened, or broke.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// A sender thread exits after this long without messages.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The queues of all senders.
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub(super) struct Senders(Mutex<BTreeMap<(NodeId, Purpose), Arc<Queue>>>);
 struct Queue {
     /// The messages, and their total size in bytes.
     waiting: Mutex<(Vec<Message>, u64)>,
-    filled: Condvar,
+    not_empty: Condvar,
 }
 
 /// The thread that empties one queue.
@@ -92,7 +92,7 @@ impl Queue {
         }
         drop(waiting);
         if was_empty {
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
     }
 
@@ -100,7 +100,7 @@ impl Queue {
     fn take(&self) -> Vec<Message> {
         let mut waiting = lock(&self.waiting);
         if waiting.0.is_empty() {
-            waiting = wait_timeout(&self.filled, waiting, PING_INTERVAL);
+            waiting = wait_timeout(&self.not_empty, waiting, PING_INTERVAL);
         }
         std::mem::take(&mut *waiting).0
     }
@@ -108,22 +108,26 @@ impl Queue {
 
 impl Sender {
     fn run(self) {
-        let (mut connection, mut used_at, mut is_reported) = (None, Instant::now(), false);
+        let (mut connection, mut last_message_at, mut is_failure_logged) =
+            (None, Instant::now(), false);
         while self.shared.node().is_some() {
             let messages = self.queue.take();
             if !messages.is_empty() {
-                used_at = Instant::now();
-            } else if IDLE_MAX < used_at.elapsed() && self.end_if_empty() {
+                last_message_at = Instant::now();
+            } else if IDLE_TIMEOUT < last_message_at.elapsed() && self.remove_queue_if_empty() {
                 return;
             } else if connection.is_none() {
                 continue;
             }
             match self.write(connection.take(), messages) {
-                Ok(used) => (connection, is_reported) = (Some(used), false),
+                Ok(used) => (connection, is_failure_logged) = (Some(used), false),
                 Err(error) => {
                     // Warn only once per peer, however many attempts in a row fail.
-                    let is_new = !std::mem::replace(&mut is_reported, true);
-                    if is_new && self.purpose == Purpose::Control && self.shared.node().is_some() {
+                    let is_first_failure = !std::mem::replace(&mut is_failure_logged, true);
+                    if is_first_failure
+                        && self.purpose == Purpose::Control
+                        && self.shared.node().is_some()
+                    {
                         log::warn!("cannot reach peer {}, retrying: {error}", self.peer);
                     }
                     thread::sleep(RECONNECT_PAUSE);
@@ -132,8 +136,8 @@ impl Sender {
         }
     }
 
-    /// Removes the queue, unless a message has just arrived.
-    fn end_if_empty(&self) -> bool {
+    /// Removes the queue, unless a message has just arrived. Returns whether it was removed.
+    fn remove_queue_if_empty(&self) -> bool {
         let mut senders = lock(&self.shared.senders.0);
         lock(&self.queue.waiting).0.is_empty()
             && senders.remove(&(self.peer, self.purpose)).is_some()
@@ -157,16 +161,16 @@ impl Sender {
             if !frames.is_empty() {
                 match connection.stream.write_vectored(&frames.slices()) {
                     Ok(written) => frames.advance(written),
-                    Err(error) if has_timed_out(&error) => {}
+                    Err(error) if is_retryable(&error) => {}
                     Err(error) => return Err(error),
                 }
             }
-            let is_due = PING_INTERVAL <= connection.checked_at.elapsed();
-            if is_due {
+            let is_ping_due = PING_INTERVAL <= connection.checked_at.elapsed();
+            if is_ping_due {
                 self.check(&mut connection)?;
             }
             if frames.is_empty() {
-                if is_due {
+                if is_ping_due {
                     handshake::DeadlineStream::new(&connection.stream, self.shared.options.timeout)
                         .write_all(&PING)?;
                     connection.stream.set_write_timeout(Some(PING_INTERVAL))?;
@@ -192,12 +196,12 @@ impl Sender {
         }
         connection.checked_at = Instant::now();
         connection.stream.set_nonblocking(true)?;
-        let confirmations = connection.stream.read(&mut [0; 256]);
+        let pongs = connection.stream.read(&mut [0; 256]);
         connection.stream.set_nonblocking(false)?;
-        match confirmations {
+        match pongs {
             Ok(0) => return Err(io::Error::other("it has closed the connection")),
             Ok(_) => connection.last_pong_at = connection.checked_at,
-            Err(error) if has_timed_out(&error) => {}
+            Err(error) if is_retryable(&error) => {}
             Err(error) => return Err(error),
         }
         match self.shared.options.timeout {

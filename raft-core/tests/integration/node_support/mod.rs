@@ -23,6 +23,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub commands: Vec<Bytes>,
+    /// The commands read so far from the snapshot that is being restored.
     restored: Vec<Bytes>,
 }
 
@@ -121,11 +122,11 @@ pub fn apply(node: &Handle<Ledger>, command: &str) -> usize {
     }
 }
 
-/// Returns the node in `nodes` that leads and is ready, if any.
+/// Returns the node in `nodes` that leads and is ready to serve requests, if any.
 pub fn leader<S: StateMachine>(nodes: &[Handle<S>]) -> Option<&Handle<S>> {
     nodes.iter().find(|node| {
         let status = node.status();
-        status.leads() && status.core.ready && status.failed.is_none()
+        status.is_leader() && status.core.ready && status.failed.is_none()
     })
 }
 
@@ -156,5 +157,5 @@ pub fn ledger(node: &Handle<Ledger>) -> String {
         let commands = ledger.commands.iter().map(|c| String::from_utf8_lossy(c).into_owned());
         commands.collect::<Vec<_>>().join(" ")
     };
-    node.read_before(Some(Instant::now() + TIMEOUT), line).wait().expect("the node can read")
+    node.read_before(Some(Instant::now() + TIMEOUT), line).wait().expect("the read failed")
 }

@@ -42,7 +42,7 @@ pub struct Cluster {
     /// Patterns of messages that `settle` and `run` do not deliver.
     pub held: Vec<Pattern>,
     pub safety: SafetyChecker,
-    /// The lines of the transcript that were not printed yet.
+    /// The lines of the transcript (a readable record of all events) that were not printed yet.
     pub transcript: Vec<String>,
     /// Whether to write a transcript.
     pub keeps_transcript: bool,
@@ -135,9 +135,9 @@ impl Cluster {
         if !node.holds.contains(&Hold::Effects) {
             return self.carry_out(id);
         }
-        node.work_of_several_steps = true;
-        // The leader may step down before its work is taken. Remember the status that it had when
-        // it committed, for the safety check.
+        node.has_work_of_several_steps = true;
+        // The leader might step down before its work is taken. So remember the status that the
+        // leader had when it committed, for the safety check.
         let status = replica.raft().status();
         if node.status_at_commit.is_none() && status.role == RoleName::Leader {
             node.status_at_commit = Some(status).filter(|status| committed < status.committed);
@@ -154,7 +154,8 @@ impl Cluster {
         invariants::check(replica.raft());
         let (status, has_ended) = (replica.raft().status(), replica.has_ended());
         if self.keeps_transcript {
-            // Skip notes about messages: `send` prints those, because it knows which are lost.
+            // Skip the replica's trace notes about messages: `send` prints those, because it knows
+            // which are lost.
             let is_message =
                 |text: &str| text.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("-> "));
             let notes = work.notes.iter().filter(|note| !is_message(&note.text));
@@ -175,8 +176,11 @@ impl Cluster {
         let node = self.node(id);
         if node.waiting.is_empty() && !has_ended {
             let (core, disk) = ((status.last, status.durable), node.synced.last);
-            let same = core == (disk, disk.index);
-            assert!(same, "{id}: the log ends at {core:?} in the core, but at {disk} on disk");
+            let ends_agree = core == (disk, disk.index);
+            assert!(
+                ends_agree,
+                "{id}: the log ends at {core:?} in the core, but at {disk} on disk"
+            );
         }
     }
 
@@ -211,24 +215,25 @@ impl Cluster {
     }
 
     fn send(&mut self, sender: &Status, messages: Vec<Message>) {
-        let work_of_several_steps = std::mem::take(&mut self.node(sender.id).work_of_several_steps);
+        let has_work_of_several_steps =
+            std::mem::take(&mut self.node(sender.id).has_work_of_several_steps);
         for message in messages {
             // Work collected over several steps may contain messages from an earlier term. They are
             // correct, but cannot be checked against the current state of the disk.
-            if !work_of_several_steps || sender.term <= message.term {
+            if !has_work_of_several_steps || sender.term <= message.term {
                 let same_term = message.term == sender.term;
                 assert!(same_term, "{} sends a message of an earlier term", sender.id);
                 let node = &self.nodes[&message.from];
                 self.safety.check_message(&message, &node.synced, &node.live);
                 self.compare_with_leader(&message);
             }
-            let lost = self.cut.contains(&(message.from, message.to));
-            let heartbeat = message.body.kind().starts_with("heartbeat");
-            if self.keeps_transcript && (!heartbeat || self.shows_heartbeats) {
-                let remark = if lost { " (lost)" } else { "" };
+            let is_lost = self.cut.contains(&(message.from, message.to));
+            let is_heartbeat = message.body.kind().starts_with("heartbeat");
+            if self.keeps_transcript && (!is_heartbeat || self.shows_heartbeats) {
+                let remark = if is_lost { " (lost)" } else { "" };
                 self.transcript.push(format!("{}{remark}", print::message(&message)));
             }
-            if !lost {
+            if !is_lost {
                 self.messages_sent += 1;
                 let message = codec_round_trip(&message);
                 self.wire.push(InTransit { number: self.messages_sent, message });
@@ -240,11 +245,11 @@ impl Cluster {
     /// leader's log.
     fn compare_with_leader(&self, message: &Message) {
         let Some(leader) = self.nodes.get(&message.to) else { return };
-        let leads = leader.replica.as_ref().is_some_and(|replica| {
+        let is_leader_of_term = leader.replica.as_ref().is_some_and(|replica| {
             let raft = replica.raft();
             raft.role_name() == RoleName::Leader && raft.term() == message.term
         });
-        if leads {
+        if is_leader_of_term {
             let follower = &self.nodes[&message.from].synced;
             self.safety.check_acknowledgement(message, follower, &leader.live);
         }
@@ -262,16 +267,16 @@ impl Cluster {
         node.restore_error = node.restore_error.take().or(work.restore_error);
         let mut lines = Vec::new();
         for (ProposalId(number), outcome) in work.answers {
-            let command = self.commands.remove(&number).expect("each request has one answer");
+            let command = self.commands.remove(&number).expect("a request was answered twice");
             self.safety.check_answer(id, &command, &outcome);
             lines.push(format!("{id} {}", print::outcome(&command, &outcome)));
             self.outcomes.insert(number, outcome);
         }
         for (ReadId(number), read) in work.reads {
-            let floor =
-                self.committed_at_read_start.remove(&number).expect("each request has one answer");
-            let is_old = read.is_ok_and(|index| index < floor);
-            assert!(!is_old, "{id} reads at {read:?}, but {floor} was committed before");
+            let index_min =
+                self.committed_at_read_start.remove(&number).expect("a request was answered twice");
+            let is_old = read.is_ok_and(|index| index < index_min);
+            assert!(!is_old, "{id} reads at {read:?}, but {index_min} was committed before");
             lines.push(format!("{id} {}", print::read(number, &read)));
             self.commands_seen.insert(number, commands);
             self.reads.insert(number, read);
@@ -299,20 +304,20 @@ impl Cluster {
 
     /// Runs the jobs and syncs of a node that are not held. Returns whether there were any.
     pub fn run_pending(&mut self, id: NodeId) -> bool {
-        let mut progress = false;
+        let mut made_progress = false;
         for _ in 0..self.node(id).jobs.len() {
             let Some(job) = self.node(id).jobs.pop_front() else { break };
             if self.node(id).holds.contains(&job.hold()) {
                 self.node(id).jobs.push_back(job);
             } else {
                 self.run_job(id, job);
-                progress = true;
+                made_progress = true;
             }
         }
         if !self.node(id).holds.contains(&Hold::Sync) {
-            progress |= self.sync(id, usize::MAX);
+            made_progress |= self.sync(id, usize::MAX);
         }
-        progress
+        made_progress
     }
 
     /// Runs the oldest job, even if it is held.
@@ -323,8 +328,8 @@ impl Cluster {
     }
 
     fn run_job(&mut self, id: NodeId, job: Job) {
-        let done = self.node(id).run_job(job);
-        self.step(id, done);
+        let job_result = self.node(id).run_job(job);
+        self.step(id, job_result);
     }
 
     /// Syncs the oldest `count` waiting writes as one batch. Returns whether there were any.
@@ -337,7 +342,7 @@ impl Cluster {
 
     /// Removes the message with this number from `wire`, and returns it.
     pub fn take(&mut self, number: u64) -> Option<Message> {
-        let at = self.wire.iter().position(|flight| flight.number == number)?;
+        let at = self.wire.iter().position(|in_transit| in_transit.number == number)?;
         Some(self.wire.remove(at).message)
     }
 
@@ -361,21 +366,22 @@ impl Cluster {
     /// Runs all nodes once, and delivers all messages that are not held. Returns whether anything
     /// happened.
     fn run_round(&mut self) -> bool {
-        let mut progress = false;
+        let mut made_progress = false;
         for id in self.ids() {
-            progress |= self.run_pending(id);
-            progress |= self.apply_next(id);
+            made_progress |= self.run_pending(id);
+            made_progress |= self.apply_next(id);
         }
-        let free =
-            |flight: &&InTransit| !self.held.iter().any(|held| held.matches(&flight.message));
-        let numbers: Vec<u64> = self.wire.iter().filter(free).map(|f| f.number).collect();
+        let is_not_held = |in_transit: &&InTransit| {
+            !self.held.iter().any(|held| held.matches(&in_transit.message))
+        };
+        let numbers: Vec<u64> = self.wire.iter().filter(is_not_held).map(|f| f.number).collect();
         for number in numbers {
             if let Some(message) = self.take(number) {
                 self.receive(message);
-                progress = true;
+                made_progress = true;
             }
         }
-        progress
+        made_progress
     }
 
     /// Lets time pass and wakes replicas at their deadlines, without delivering messages.
@@ -389,21 +395,23 @@ impl Cluster {
         self.advance_time(by, Cluster::settle);
     }
 
-    fn advance_time(&mut self, by: Duration, between: fn(&mut Cluster)) {
+    /// Advances the clock from deadline to deadline, and calls `after_wake` after each wake-up.
+    fn advance_time(&mut self, by: Duration, after_wake: fn(&mut Cluster)) {
         let end = self.now + by;
         while let Some(next) = self.next_deadline().filter(|next| *next <= end) {
             self.now = self.now.max(next);
             for id in self.ids() {
                 self.wake_if_due(id);
             }
-            between(self);
+            after_wake(self);
         }
         self.now = end;
     }
 
     fn next_deadline(&self) -> Option<Time> {
-        let free = |node: &&Node| !node.holds.contains(&Hold::Effects);
-        let replicas = self.nodes.values().filter(free).filter_map(|node| node.replica.as_ref());
+        let is_not_held = |node: &&Node| !node.holds.contains(&Hold::Effects);
+        let replicas =
+            self.nodes.values().filter(is_not_held).filter_map(|node| node.replica.as_ref());
         replicas.map(Replica::deadline).min()
     }
 
@@ -411,8 +419,9 @@ impl Cluster {
     fn wake_if_due(&mut self, id: NodeId) {
         for _ in 0..ROUNDS_MAX {
             let node = &self.nodes[&id];
-            let due = node.replica.as_ref().is_some_and(|replica| replica.deadline() <= self.now);
-            if !due || node.holds.contains(&Hold::Effects) {
+            let is_due =
+                node.replica.as_ref().is_some_and(|replica| replica.deadline() <= self.now);
+            if !is_due || node.holds.contains(&Hold::Effects) {
                 return;
             }
             self.step(id, Input::Wake);
@@ -424,8 +433,8 @@ impl Cluster {
     fn apply_next(&mut self, id: NodeId) -> bool {
         let node = &self.nodes[&id];
         let Some(replica) = &node.replica else { return false };
-        let blocked = replica.is_restoring() || replica.has_ended();
-        if blocked
+        let is_blocked = replica.is_restoring() || replica.has_ended();
+        if is_blocked
             || node.holds.contains(&Hold::Effects)
             || replica.raft().log().committed() <= replica.applied()
         {
@@ -501,8 +510,8 @@ impl Cluster {
     pub fn wait_for_leader(&mut self) -> NodeId {
         for _ in 0..500 {
             let leader = self.leader().filter(|id| {
-                let lost = self.cut.iter().filter(|(from, _)| from == id).count();
-                let isolated = 0 < lost && lost + 1 == self.nodes.len();
+                let cut_links = self.cut.iter().filter(|(from, _)| from == id).count();
+                let isolated = 0 < cut_links && cut_links + 1 == self.nodes.len();
                 !isolated && self.status(*id).ready
             });
             if let Some(leader) = leader {

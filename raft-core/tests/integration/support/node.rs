@@ -34,9 +34,11 @@ pub struct Node {
     pub synced: Model,
     /// The expected content of the disk after the writes in `waiting` are synced.
     pub live: Model,
+    /// The kinds of work that the test postpones on this node.
     pub holds: BTreeSet<Hold>,
     /// Work for other threads that has not run yet.
     pub jobs: VecDeque<Job>,
+    /// Why restoring a snapshot failed, if it did.
     pub restore_error: Option<String>,
     /// The number of snapshot chunks that this node has read for followers.
     pub chunks_read: usize,
@@ -45,17 +47,18 @@ pub struct Node {
     /// How often the process was started.
     pub starts: u64,
     /// The status that the node had at its first commit as leader since `Hold::Effects` was set.
-    /// The safety check needs it, because the node may step down before its work is taken.
+    /// The safety check needs this status, because the node might step down before its work is
+    /// taken.
     pub status_at_commit: Option<Status>,
     /// Whether the next `take_work` may return the output of several steps.
-    pub work_of_several_steps: bool,
+    pub has_work_of_several_steps: bool,
     last_write: WriteId,
 }
 
 /// A kind of work that a test can hold back (postpone). Otherwise the node does it immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hold {
-    /// Syncing its log.
+    /// Syncing the node's log.
     Sync,
     /// Carrying out the effects of the replica's steps (writes, messages, answers). While this is
     /// held, the effects of several steps accumulate, as in a group commit.
@@ -64,7 +67,7 @@ pub enum Hold {
     Chunks,
     /// Restoring a snapshot.
     Restore,
-    /// Writing its own snapshot.
+    /// Writing the node's own snapshot.
     Snapshot,
 }
 
@@ -75,7 +78,8 @@ pub const SNAPSHOT_WORK: [Hold; 2] = [Hold::Restore, Hold::Snapshot];
 pub enum Job {
     /// Reads a chunk of a snapshot for a follower.
     Chunk(ChunkRequest),
-    /// Reads the next piece of the snapshot that this node restores.
+    /// Reads the next piece (one byte string for the state machine) of the snapshot that this node
+    /// restores.
     Piece(PieceRequest),
     /// Writes a snapshot of this node's state.
     Snapshot(SnapshotJob),
@@ -123,12 +127,13 @@ impl Node {
             snapshots_installed: 0,
             starts: 0,
             status_at_commit: None,
-            work_of_several_steps: false,
+            has_work_of_several_steps: false,
             last_write: WriteId(0),
         }
     }
 
-    /// Starts the process. Checks that the storage returns exactly what was synced.
+    /// Starts the process. Checks that the storage returns exactly what was synced. If `trace` is
+    /// set, the replica reports every decision, for the transcript.
     pub fn start(&mut self, now: Time, trace: bool) {
         let Config { id, .. } = self.config;
         assert!(self.replica.is_none(), "{id} is already running");
@@ -137,8 +142,8 @@ impl Node {
         self.last_write = WriteId(0);
         let opened = Storage::open(self.disk.handle(), &meta(id), options(1 + self.starts));
         let (storage, recovered) = opened.expect("a crash must not look like damage");
-        let same = self.synced.compare(&recovered);
-        assert_eq!(same, Ok(()), "{id} has not recovered what it had synced");
+        let comparison = self.synced.compare(&recovered);
+        assert_eq!(comparison, Ok(()), "{id} has not recovered what it had synced");
         self.piece_reader = Some(PieceReader::new(storage.snapshots().clone()));
         self.storage = Some(storage);
         let config = self.config.clone();
@@ -148,11 +153,11 @@ impl Node {
         self.replica = Some(replica);
     }
 
-    /// The machine loses power. The first `kept` of the waiting writes survive.
-    pub fn crash(&mut self, kept: usize) {
+    /// The machine loses power. The first `surviving_writes` of the waiting writes survive.
+    pub fn crash(&mut self, surviving_writes: usize) {
         if self.storage.is_some() {
-            self.waiting.truncate(kept);
-            self.sync(kept);
+            self.waiting.truncate(surviving_writes);
+            self.sync(surviving_writes);
         }
         (self.replica, self.storage) = (None, None);
         self.disk.crash(Crash::Power);
@@ -161,7 +166,7 @@ impl Node {
         self.jobs.clear();
         self.restore_error = None;
         self.status_at_commit = None;
-        self.work_of_several_steps = false;
+        self.has_work_of_several_steps = false;
         self.holds.remove(&Hold::Effects);
     }
 
@@ -242,6 +247,7 @@ impl Node {
 }
 
 impl Job {
+    /// The kind of hold that postpones this job.
     pub fn hold(&self) -> Hold {
         match self {
             Job::Chunk(_) => Hold::Chunks,

@@ -59,8 +59,8 @@ fn body(body: &Body) -> String {
 /// `term 2 vote n1, cut from 5, 5@2..6@2`
 pub fn write(write: &Write) -> String {
     let mut parts = Vec::new();
-    for piece in &write.snapshots {
-        parts.push(match piece {
+    for operation in &write.snapshots {
+        parts.push(match operation {
             SnapshotWrite::Chunk { meta, offset, data } => {
                 format!("snapshot {} bytes {offset}..{}", meta.position, offset + data.len() as u64)
             }
@@ -140,8 +140,8 @@ pub fn snapshot_taken(taken: &Result<SnapshotMeta, SnapshotFailure>) -> String {
 }
 
 /// `has handed over to n2`
-pub fn transfer(ended: &Result<NodeId, TransferFailure>) -> String {
-    match ended {
+pub fn transfer(result: &Result<NodeId, TransferFailure>) -> String {
+    match result {
         Ok(to) => format!("has handed over to {to}"),
         Err(failure) => format!("hands over to nobody: {}", transfer_failure(*failure)),
     }
@@ -177,8 +177,8 @@ fn transfer_failure(failure: TransferFailure) -> &'static str {
 }
 
 /// `changed the membership at 5@2`
-pub fn membership_change(ended: &Result<LogPosition, MembershipFailure>) -> String {
-    match ended {
+pub fn membership_change(result: &Result<LogPosition, MembershipFailure>) -> String {
+    match result {
         Ok(at) => format!("changed the membership at {at}"),
         Err(MembershipFailure::Refused(refusal)) => {
             format!("refuses to change the membership: {}", membership_refusal(*refusal))

@@ -25,13 +25,13 @@ pub type Holders = BTreeSet<NodeId>;
 pub struct SafetyChecker {
     leaders: BTreeMap<Term, NodeId>,
     /// For each (voter, term): the candidate that got the vote.
-    grants: BTreeMap<(NodeId, Term), NodeId>,
+    votes: BTreeMap<(NodeId, Term), NodeId>,
     /// For each entry that was ever written: its predecessor's position, and its own payload. If
     /// all nodes agree on both, Log Matching follows by induction.
-    chain: BTreeMap<LogPosition, (LogPosition, Payload)>,
+    known_entries: BTreeMap<LogPosition, (LogPosition, Payload)>,
     /// Committed entries from index 1 on, each with the term of the leader that committed it.
     committed: Vec<(LogPosition, Term)>,
-    /// Commands that were refused or reported as not applied. None of them may ever be applied.
+    /// Commands that were refused or reported as not applied. They must never be applied.
     refused: BTreeSet<Bytes>,
 }
 
@@ -48,8 +48,8 @@ impl SafetyChecker {
 
     /// Adds a node with this log at the start of a test.
     pub fn add_node(&mut self, node: NodeId, disk: &Model) {
-        let covered = disk.snapshot.as_ref().map(|meta| meta.position);
-        let mut prev = covered.unwrap_or(LogPosition::ORIGIN);
+        let from_snapshot = disk.snapshot.as_ref().map(|meta| meta.position);
+        let mut prev = from_snapshot.unwrap_or(LogPosition::ORIGIN);
         for entry in &disk.log {
             self.check_log_matching(node, prev, entry);
             prev = entry.position;
@@ -61,9 +61,12 @@ impl SafetyChecker {
         if let Some(from) = write.truncate_from {
             for (offset, (position, _)) in self.committed.iter().enumerate() {
                 let index = Index(offset as u64 + 1);
-                let lost =
+                let loses_committed_entry =
                     from <= index && live.entry(index).is_some_and(|e| e.position == *position);
-                assert!(!lost, "{node} truncates its log from {from}, but {position} is committed");
+                assert!(
+                    !loses_committed_entry,
+                    "{node} truncates its log from {from}, but {position} is committed"
+                );
             }
         }
         let Some(first) = write.entries.first() else { return };
@@ -82,7 +85,7 @@ impl SafetyChecker {
     fn check_log_matching(&mut self, node: NodeId, prev: LogPosition, entry: &Entry) {
         assert!(prev.term <= entry.term(), "{node}: the term goes back from {prev} to {entry}");
         let link = (prev, entry.payload.clone());
-        let known = self.chain.entry(entry.position).or_insert_with(|| link.clone());
+        let known = self.known_entries.entry(entry.position).or_insert_with(|| link.clone());
         assert!(
             *known == link,
             "Log Matching: on {node}, {entry} follows {prev} with payload {:?}; elsewhere it \
@@ -98,11 +101,11 @@ impl SafetyChecker {
     pub fn check_answer(&mut self, node: NodeId, command: &Bytes, outcome: &Outcome<usize>) {
         match outcome {
             Outcome::Applied { at, .. } => {
-                let there = self.chain.get(at).map(|(_, payload)| payload);
-                let same = there == Some(&Payload::Command(command.clone()));
+                let payload_at = self.known_entries.get(at).map(|(_, payload)| payload);
+                let has_same_payload = payload_at == Some(&Payload::Command(command.clone()));
                 let committed = self.committed_at(at.index) == Some(*at);
                 assert!(
-                    same && committed,
+                    has_same_payload && committed,
                     "{node} reports {command:?} as applied at {at}, but it is not committed there"
                 );
             }
@@ -111,12 +114,12 @@ impl SafetyChecker {
         }
     }
 
-    /// Checks that a node may apply the entry at this index, and returns that entry.
+    /// Checks that a node is allowed to apply the entry at this index, and returns that entry.
     pub fn check_applied(&self, node: NodeId, index: Index) -> Entry {
-        let agreed = self.committed_at(index);
-        let position =
-            agreed.unwrap_or_else(|| panic!("{node} applies {index}, which is not committed"));
-        let (_, payload) = &self.chain[&position];
+        let committed_position = self.committed_at(index);
+        let position = committed_position
+            .unwrap_or_else(|| panic!("{node} applies {index}, which is not committed"));
+        let (_, payload) = &self.known_entries[&position];
         if let Payload::Command(command) = payload {
             assert!(
                 !self.refused.contains(command),
@@ -130,7 +133,7 @@ impl SafetyChecker {
     /// on the disk of the sender, and `live` is that state after all pending writes.
     pub fn check_message(&mut self, message: &Message, synced: &Model, live: &Model) {
         let Message { from, to, term, .. } = *message;
-        let durable = |index: Index, what: &str| {
+        let assert_durable = |index: Index, what: &str| {
             let (on_disk, latest) = (synced.entry(index), live.entry(index));
             let holds = synced.covers(index)
                 || on_disk.is_some() && (on_disk == latest || index <= live.start());
@@ -144,13 +147,15 @@ impl SafetyChecker {
             Body::VoteReply { granted: true } => {
                 let vote = (synced.hard_state.term, synced.hard_state.vote);
                 assert!(vote == (term, Some(to)), "{from}@{term} grants {to} an unsynced vote");
-                let first = *self.grants.entry((from, term)).or_insert(to);
+                let first = *self.votes.entry((from, term)).or_insert(to);
                 assert!(first == to, "{from} votes for {first} and for {to} in term {term}");
             }
-            Body::AppendReply { result: AppendResult::Matched(index) } => durable(*index, "ack"),
-            Body::HeartbeatReply { matched, .. } => durable(*matched, "matched"),
+            Body::AppendReply { result: AppendResult::Matched(index) } => {
+                assert_durable(*index, "ack")
+            }
+            Body::HeartbeatReply { matched, .. } => assert_durable(*matched, "matched"),
             Body::SnapshotReply { position, next_offset: None } => {
-                durable(position.index, "snapshot")
+                assert_durable(position.index, "snapshot")
             }
             Body::Append { .. }
             | Body::Heartbeat { .. }
@@ -211,10 +216,10 @@ impl SafetyChecker {
             self.check_commit(status_at_commit, live, position, &holders(position));
             self.committed.push((position, status_at_commit.term));
         }
-        if let Some(agreed) = self.committed_at(status.committed) {
+        if let Some(committed_position) = self.committed_at(status.committed) {
             assert!(
-                live.holds(agreed),
-                "{node} has committed up to {}, but does not have {agreed}",
+                live.holds(committed_position),
+                "{node} has committed up to {}, but does not have {committed_position}",
                 status.committed
             );
         }
@@ -222,8 +227,10 @@ impl SafetyChecker {
 
     /// Leader Completeness: a leader has all entries that were committed in earlier terms.
     fn check_leader_completeness(&self, status: &Status, live: &Model) {
-        let earlier = self.committed.partition_point(|(_, term)| *term < status.term);
-        let Some((position, _)) = earlier.checked_sub(1).map(|last| self.committed[last]) else {
+        let earlier_term_count = self.committed.partition_point(|(_, term)| *term < status.term);
+        let Some((position, _)) =
+            earlier_term_count.checked_sub(1).map(|last| self.committed[last])
+        else {
             return;
         };
         assert!(
@@ -265,15 +272,15 @@ impl SafetyChecker {
     }
 }
 
-/// The latest committed membership of a leader. A commit may have been counted against this
-/// membership, because the leader can append a newer one right after committing.
+/// The latest committed membership of a leader. The quorum of a commit might have been a quorum of
+/// this membership, because the leader can append a newer one right after committing.
 fn latest_committed_membership(live: &Model, status: &Status) -> Membership {
-    let covered = live.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
+    let from_snapshot = live.snapshot.as_ref().map(|meta| (Index::ZERO, &meta.membership));
     let in_log = live.log.iter().filter_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some((entry.index(), membership)),
         _ => None,
     });
-    let memberships = covered.into_iter().chain(in_log);
+    let memberships = from_snapshot.into_iter().chain(in_log);
     let committed = memberships.filter(|(index, _)| *index <= status.committed);
     committed.last().map(|(_, membership)| membership.clone()).unwrap_or_default()
 }
@@ -281,8 +288,9 @@ fn latest_committed_membership(live: &Model, status: &Status) -> Membership {
 /// Whether these nodes are a majority of the voters, and in a joint membership also of the outgoing
 /// voters.
 pub fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
-    let majority = |side: &BTreeSet<NodeId>| side.len() < 2 * side.intersection(nodes).count();
-    majority(membership.voters()) && (!membership.is_joint() || majority(membership.outgoing()))
+    let has_majority = |side: &BTreeSet<NodeId>| side.len() < 2 * side.intersection(nodes).count();
+    has_majority(membership.voters())
+        && (!membership.is_joint() || has_majority(membership.outgoing()))
 }
 
 /// The position of the entry at `index`, once the snapshot operations of `write` have been applied

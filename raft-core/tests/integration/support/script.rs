@@ -1,5 +1,6 @@
 //! The commands of stories, which are scripted tests of a simulated cluster. [`COMMANDS`] lists the
-//! commands. A [`Story`] runs them on a [`Cluster`] and collects the transcript.
+//! commands. A [`Story`] runs them on a [`Cluster`] and collects the transcript, a readable record
+//! of all events.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,8 +22,8 @@ use super::node::Hold;
 use super::print;
 use super::storage::{Model, snapshot};
 use super::words::{
-    at, duration, hold, id, member, membership, number, option, option_text, pattern, to_usize,
-    voters, words_with,
+    at, command_and_args, duration, hold, id, member, membership, number, option, option_text,
+    pattern, to_usize, voters,
 };
 
 /// All commands, one per line. `3@2` is the entry at index 3 with term 2.
@@ -175,7 +176,7 @@ impl Story {
     fn run_command(&mut self, command: &str, args: &[&str]) {
         match command {
             "cluster" => self.create_cluster(number(args[0])),
-            "voters" => self.membership = membership(&words_with(command, args)),
+            "voters" => self.membership = membership(&command_and_args(command, args)),
             "node" => self.create_node(args),
             "config" => args.iter().for_each(|arg| self.set_config(arg)),
             "campaign" => self.campaign(id(args[0])),
@@ -187,10 +188,10 @@ impl Story {
             "settle" => self.cluster.settle(),
             "deliver" => self.deliver(args, false),
             "copy" => self.deliver(args, true),
-            "drop" => self.lose(args),
+            "drop" => self.drop_messages(args),
             "corrupt" => self.corrupt(args),
             "hold" => self.cluster.held.push(pattern(args)),
-            "free" => self.free(args),
+            "free" => self.free_messages(args),
             "cut" => self.cut(args),
             "heal" => self.cluster.cut.clear(),
             "sync" => self.sync(args),
@@ -228,7 +229,7 @@ impl Story {
         self.cluster.transcript.push(line);
     }
 
-    // For tests that use the state instead of the transcript.
+    // These methods are for tests that check the state instead of the transcript.
 
     pub fn status(&self, node: u64) -> Status {
         self.cluster.status(NodeId(node))
@@ -282,14 +283,15 @@ impl Story {
             None => vec![1],
         };
         let mut entries = Vec::new();
-        let mut given = BTreeMap::from([(1, self.membership.clone())]);
+        let mut memberships = BTreeMap::from([(1, self.membership.clone())]);
         for part in args.join(" ").split(" at ").skip(1) {
-            let (index, shape) = part.split_once(' ').expect("at INDEX voters ...");
-            given.insert(number(index), membership(&shape.split(' ').collect::<Vec<_>>()));
+            let (index, membership_text) = part.split_once(' ').expect("at INDEX voters ...");
+            memberships
+                .insert(number(index), membership(&membership_text.split(' ').collect::<Vec<_>>()));
         }
         for (offset, term) in terms.iter().enumerate() {
             let index = offset as u64 + 1;
-            let payload = match given.remove(&index) {
+            let payload = match memberships.remove(&index) {
                 Some(membership) => Payload::Membership(membership),
                 None => Payload::Command(Bytes::from(format!("c{index}.{term}"))),
             };
@@ -389,7 +391,7 @@ impl Story {
     }
 
     fn change_membership(&mut self, command: &str, args: &[&str]) {
-        let (asked, id) = (id(args[0]), id(args[1]));
+        let (asked_node, id) = (id(args[0]), id(args[1]));
         let goal = match option(args, "for") {
             _ if args.contains(&"reader") => LearnerGoal::Reader,
             Some(old) => LearnerGoal::Replacement(NodeId(old)),
@@ -407,7 +409,11 @@ impl Story {
             }
         };
         let deadline = Time::NEVER;
-        self.cluster.admin_request(asked, |id| Input::ChangeMembership { id, change, deadline });
+        self.cluster.admin_request(asked_node, |id| Input::ChangeMembership {
+            id,
+            change,
+            deadline,
+        });
     }
 
     // The network.
@@ -415,8 +421,9 @@ impl Story {
     /// The numbers of the messages in transit that match. `nth=K` selects only the K-th match.
     fn matching(&self, args: &[&str]) -> Vec<u64> {
         let pattern = pattern(args);
-        let fits = self.cluster.wire.iter().filter(|flight| pattern.matches(&flight.message));
-        let numbers = fits.map(|flight| flight.number);
+        let matches =
+            self.cluster.wire.iter().filter(|in_transit| pattern.matches(&in_transit.message));
+        let numbers = matches.map(|in_transit| in_transit.number);
         let found: Vec<u64> = match option(args, "nth") {
             Some(nth) => numbers.skip(to_usize(nth.saturating_sub(1))).take(1).collect(),
             None => numbers.collect(),
@@ -425,26 +432,28 @@ impl Story {
         found
     }
 
+    /// Delivers the matching messages. If `copy` is set, they also stay in transit.
     fn deliver(&mut self, args: &[&str], copy: bool) {
         for number in self.matching(args) {
-            let flight = self.cluster.wire.iter().find(|flight| flight.number == number).cloned();
+            let in_transit =
+                self.cluster.wire.iter().find(|in_transit| in_transit.number == number).cloned();
             if !copy {
                 self.cluster.take(number);
             }
-            self.cluster.receive(flight.expect("the message is still in transit").message);
+            self.cluster.receive(in_transit.expect("the message is still in transit").message);
         }
     }
 
-    fn lose(&mut self, args: &[&str]) {
+    fn drop_messages(&mut self, args: &[&str]) {
         let lost = self.matching(args);
-        self.cluster.wire.retain(|flight| !lost.contains(&flight.number));
+        self.cluster.wire.retain(|in_transit| !lost.contains(&in_transit.number));
     }
 
     fn corrupt(&mut self, args: &[&str]) {
         let pattern = pattern(args);
         let wire = self.cluster.wire.iter_mut();
-        for flight in wire.filter(|flight| pattern.matches(&flight.message)) {
-            if let Body::InstallSnapshot { data, .. } = &mut flight.message.body {
+        for in_transit in wire.filter(|in_transit| pattern.matches(&in_transit.message)) {
+            if let Body::InstallSnapshot { data, .. } = &mut in_transit.message.body {
                 let mut bytes = data.to_vec();
                 bytes[0] ^= 1;
                 *data = Bytes::from(bytes);
@@ -452,7 +461,7 @@ impl Story {
         }
     }
 
-    fn free(&mut self, args: &[&str]) {
+    fn free_messages(&mut self, args: &[&str]) {
         let freed = pattern(args);
         self.cluster.held.retain(|held| !args.is_empty() && *held != freed);
     }
@@ -472,7 +481,7 @@ impl Story {
         };
         self.cluster.cut.extend(links);
         let Cluster { wire, cut, .. } = &mut self.cluster;
-        wire.retain(|flight| !cut.contains(&(flight.message.from, flight.message.to)));
+        wire.retain(|in_transit| !cut.contains(&(in_transit.message.from, in_transit.message.to)));
     }
 
     // Disks and threads.
@@ -578,8 +587,12 @@ impl Story {
     }
 
     fn print_wire(&mut self) {
-        let lines: Vec<String> =
-            self.cluster.wire.iter().map(|flight| print::message(&flight.message)).collect();
+        let lines: Vec<String> = self
+            .cluster
+            .wire
+            .iter()
+            .map(|in_transit| print::message(&in_transit.message))
+            .collect();
         lines.into_iter().for_each(|line| self.push_line(format!("under way: {line}")));
     }
 }

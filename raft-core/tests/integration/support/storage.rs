@@ -48,6 +48,7 @@ pub struct Model {
     pub snapshot: Option<SnapshotMeta>,
     /// The log from entry 1 on, or only the entries after a snapshot that replaced the log.
     pub log: Vec<Entry>,
+    /// The last entry of the log, or of the snapshot if the log is empty.
     pub last: LogPosition,
 }
 
@@ -83,8 +84,8 @@ impl Model {
             self.log.retain(|entry| entry.index() < first);
         }
         self.log.extend(write.entries.iter().filter(|entry| start < entry.index()).cloned());
-        let covered = self.snapshot.as_ref().map_or(LogPosition::ORIGIN, |meta| meta.position);
-        self.last = self.log.last().map_or(covered, |entry| entry.position);
+        let snapshot_end = self.snapshot.as_ref().map_or(LogPosition::ORIGIN, |meta| meta.position);
+        self.last = self.log.last().map_or(snapshot_end, |entry| entry.position);
     }
 
     /// The index before the first entry.

@@ -42,12 +42,12 @@ pub fn membership(words: &[&str]) -> Membership {
             Err(_) => role = word,
         }
     }
-    let of = |name: &str| ids_by_role.get(name).cloned().unwrap_or_default();
-    voters(&of("voters"), &of("outgoing"), &of("learners"))
+    let ids_of = |name: &str| ids_by_role.get(name).cloned().unwrap_or_default();
+    voters(&ids_of("voters"), &ids_of("outgoing"), &ids_of("learners"))
 }
 
 /// The words of a line: `command`, followed by `args`.
-pub fn words_with<'a>(command: &'a str, args: &[&'a str]) -> Vec<&'a str> {
+pub fn command_and_args<'a>(command: &'a str, args: &[&'a str]) -> Vec<&'a str> {
     std::iter::once(command).chain(args.iter().copied()).collect()
 }
 
@@ -60,14 +60,14 @@ pub fn pattern(args: &[&str]) -> Pattern {
                 pattern.from = (from != "*").then(|| id(from));
                 pattern.to = (to != "*").then(|| id(to));
             }
-            None => pattern.kind = Some(full_kind(arg).to_string()),
+            None => pattern.kind = Some(full_kind_name(arg).to_string()),
         }
     }
     pattern
 }
 
 /// Expands the short name of a message kind to its name in `Body::kind`.
-pub fn full_kind(word: &str) -> &str {
+pub fn full_kind_name(word: &str) -> &str {
     match word {
         "append" => "append-entries",
         "ack" => "append-reply",
@@ -78,6 +78,7 @@ pub fn full_kind(word: &str) -> &str {
     }
 }
 
+/// Parses the kind of work in a command such as `hold-sync`.
 pub fn hold(what: &str) -> Hold {
     match what {
         "sync" => Hold::Sync,

@@ -1,4 +1,4 @@
-//! Shared code of the tests of the write-ahead log: it runs a list of steps on the storage of a
+//! Shared code of the tests of the write-ahead log. It runs a list of steps on the storage of a
 //! node, and compares the disk with a model.
 
 pub mod stored;
@@ -71,7 +71,7 @@ pub fn create(disk: &SimulatedDisk) -> Result<(), StorageError> {
     Storage::create(stored::disk_of_node(disk)?, &meta(), &options(1), first)
 }
 
-/// Opens the storage. The seed depends on the disk, so each start gets a different seed.
+/// Opens the storage. The seed includes the disk's count of operations, so restarts get new seeds.
 pub fn open(disk: &SimulatedDisk) -> Result<(Storage, Recovered), StorageError> {
     Storage::open(stored::disk_of_node(disk)?, &meta(), options(2 + disk.ops()))
 }
@@ -111,11 +111,12 @@ pub fn formed_model() -> Model {
 pub enum Step {
     /// Writes all of these in one batch.
     Write(Vec<Write>),
-    /// Takes a snapshot at this position, then writes its mark (`SnapshotWrite::RecordInLog`) with
-    /// this write id.
+    /// Takes a snapshot at this position. Then writes the log record that names the snapshot
+    /// (`SnapshotWrite::RecordInLog`), with this write id.
     Snapshot(LogPosition, u64),
-    /// Writes an empty batch, as an idle node does. It proves that the batch before it was synced.
-    Idle,
+    /// Writes an empty batch, as an idle node does. The empty batch shows recovery that the
+    /// previous batch was synced.
+    EmptyBatch,
     /// Creates the next segment before it is needed.
     NextSegment,
     /// Restarts the process without losing unsynced writes.
@@ -135,7 +136,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Runs the steps on the disk of a formed node.
+    /// Runs the steps on a disk that [`formed_disk`] has created.
     pub fn execute(disk: &SimulatedDisk, steps: &[Step]) -> Run {
         let mut run = Run {
             disk: disk.clone(),
@@ -151,7 +152,7 @@ impl Run {
 
     fn run_steps(&mut self, steps: &[Step]) -> Result<(), StorageError> {
         let (mut storage, recovered) = open(&self.disk)?;
-        self.acknowledged.compare(&recovered).expect("the node is formed");
+        self.acknowledged.compare(&recovered).expect("the disk must start as `formed_disk`");
         for step in steps {
             match step {
                 Step::Write(writes) => self.write(&mut storage, writes)?,
@@ -162,7 +163,7 @@ impl Run {
                     let write = Write { snapshots: vec![mark], ..write(*id) };
                     self.write(&mut storage, &[write])?;
                 }
-                Step::Idle => storage.seal_last_batch()?,
+                Step::EmptyBatch => storage.seal_last_batch()?,
                 Step::NextSegment => {
                     if let Some(job) = storage.segment_job() {
                         storage.adopt(job.run()?);
@@ -171,7 +172,7 @@ impl Run {
                 Step::Restart => {
                     drop(storage);
                     let (opened, recovered) = open(&self.disk)?;
-                    self.acknowledged.compare(&recovered).expect("a restart changes nothing");
+                    self.acknowledged.compare(&recovered).expect("a restart must change nothing");
                     storage = opened;
                 }
             }
@@ -192,9 +193,9 @@ impl Run {
         storage.removal().map_or(Ok(()), |job| FileRemover::default().run(job))
     }
 
-    /// Checks the recovery from a crash image: it must return all acknowledged writes, and may
-    /// return the unacknowledged one. A second recovery must return the same, whether it follows a
-    /// power failure or a restart.
+    /// Checks the recovery from `image`, the disk as a crash left it. Recovery must return all
+    /// acknowledged writes, and may return the unacknowledged one. A second recovery must return
+    /// the same, whether it follows a power failure or a restart.
     pub fn check(&self, image: &SimulatedDisk, case: &str) {
         let recovered = match open(image) {
             Ok((_, recovered)) => recovered,

@@ -48,12 +48,13 @@ pub fn contents(disk: &SimulatedDisk, path: &str) -> Vec<u8> {
     (ENCODING.get().decode)(&disk.contents(path).expect("the file is there"))
 }
 
+/// Replaces the whole contents of an existing file.
 pub fn put(disk: &SimulatedDisk, path: &str, contents: &[u8]) {
     let replaced = disk.contents(path).expect("the file is there");
     disk.put(path, &(ENCODING.get().encode)(&replaced, contents));
 }
 
-/// Changes bytes that are durable.
+/// Overwrites part of the contents of a file, durably.
 pub fn overwrite(disk: &SimulatedDisk, path: &str, offset: u64, bytes: &[u8]) {
     let FileEncoding { head_bytes, encode, .. } = ENCODING.get();
     let mut new = contents(disk, path);
@@ -70,6 +71,7 @@ pub fn flip_bit(disk: &SimulatedDisk, path: &str, bit: u64) {
     disk.flip_bit(path, ENCODING.get().head_bytes * 8 + bit);
 }
 
+/// Shortens a file so that its contents have `len` bytes.
 pub fn cut(disk: &SimulatedDisk, path: &str, len: u64) {
     disk.cut(path, ENCODING.get().head_bytes + len);
 }

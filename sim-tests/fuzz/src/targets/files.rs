@@ -23,7 +23,7 @@ use super::moves::{SAMPLE_MOVE, apply};
 
 pub const OWNER: FileOwner = FileOwner { cluster: ClusterId(1), node: NodeId(2) };
 
-/// Fuzzes the decoding of the file META.
+/// Fuzzes the decoding of the file META, which stores the identity of a node.
 pub fn meta(input: &[u8]) -> bool {
     let mut file = input.to_vec();
     // Correct the two length fields: the length of the file and the length of the name.
@@ -100,11 +100,11 @@ struct LogWriter {
     /// The encoded batches of the current segment.
     batches: Vec<u8>,
     /// The bytes to overwrite when the current segment ends, as (offset, value).
-    replaced: Vec<(u32, u8)>,
+    overwrites: Vec<(u32, u8)>,
     records: Vec<Record<Bytes>>,
     next_batch: u64,
     /// The header checksum of the previous batch.
-    previous: u32,
+    previous_crc: u32,
 }
 
 impl LogWriter {
@@ -114,7 +114,7 @@ impl LogWriter {
             0 => self.end_batch(),
             7 => self.end_segment(),
             8 => self.next_batch = input.try_get_u64_le().ok()?,
-            9 => self.replaced.push((input.try_get_u32_le().ok()?, input.try_get_u8().ok()?)),
+            9 => self.overwrites.push((input.try_get_u32_le().ok()?, input.try_get_u8().ok()?)),
             kind => {
                 let kind = record_kind(kind)?;
                 let sub_kind = input.try_get_u8().ok()?;
@@ -131,11 +131,12 @@ impl LogWriter {
     fn end_batch(&mut self) {
         let mut batch = Vec::new();
         let (checksum, offset) = (SegmentChecksum::new(0), (PAGE + self.batches.len()) as u64);
-        let (number, previous) = (self.next_batch, self.previous);
-        let header = encode_batch(&mut batch, &checksum, offset, number, previous, &self.records);
+        let (number, previous_crc) = (self.next_batch, self.previous_crc);
+        let header =
+            encode_batch(&mut batch, &checksum, offset, number, previous_crc, &self.records);
         self.batches.append(&mut batch);
         self.records.clear();
-        (self.next_batch, self.previous) = (number.wrapping_add(1), header.crc);
+        (self.next_batch, self.previous_crc) = (number.wrapping_add(1), header.crc);
     }
 
     fn end_segment(&mut self) {
@@ -148,7 +149,7 @@ impl LogWriter {
         let mut segment = header.encode();
         segment.append(&mut self.batches);
         segment.resize(length, 0);
-        for (position, byte) in self.replaced.drain(..) {
+        for (position, byte) in self.overwrites.drain(..) {
             segment[position as usize % length] = byte;
         }
         self.segments.push(segment);
@@ -191,7 +192,7 @@ fn snapshot_with_checksums(input: &[u8]) -> Vec<u8> {
     let header_end = (meta_length as usize).saturating_add(40).min(input.len());
     let (header, body) = input.split_at(header_end);
     let (mut header, mut body) = (header.to_vec(), body.to_vec());
-    // The body: records, then the footer.
+    // The body consists of records and a footer.
     let (mut at, mut pieces) = (0, 0u64);
     while let Some(length) = body.get(at..at + 4) {
         let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
@@ -253,8 +254,8 @@ pub fn store(input: &[u8]) -> bool {
 
 /// Checks that a store can be restored from its own snapshot.
 pub fn check_snapshot(store: &SharedStore) {
-    let again = restore([snapshot_bytes(store)]);
-    assert_eq!(again.expect("the store's own snapshot is valid").view(), store.view());
+    let restored = restore([snapshot_bytes(store)]);
+    assert_eq!(restored.expect("the store's own snapshot is valid").view(), store.view());
 }
 
 pub fn snapshot_bytes(store: &SharedStore) -> Bytes {
@@ -281,6 +282,7 @@ fn read_backup(file: &[u8]) -> bool {
     true
 }
 
+/// Corrects the checksum of each block in a backup, and the digest at its end.
 fn backup_with_checksums(input: &[u8]) -> Vec<u8> {
     let mut file = input.to_vec();
     let mut digest = XxHash64::with_seed(0);

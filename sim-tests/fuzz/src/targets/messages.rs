@@ -88,14 +88,14 @@ pub fn results(input: &[u8]) -> bool {
     true
 }
 
-/// Commands of the log. Applying one must be deterministic. A command for moving slots must leave
-/// the store valid, at whichever stage of the sample move it is applied. Any other command must
-/// have exactly one encoding.
+/// Commands of the log. Applying one must be deterministic. A command for moving slots (groups of
+/// keys) between clusters must leave the store valid, at whichever stage of the sample move it is
+/// applied. Any other command must have exactly one encoding.
 pub fn commands(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(command) = LogCommand::decode(&bytes) else { return false };
     match &command {
-        LogCommand::Once { command, .. } => {
+        LogCommand::WithRetryKey { command, .. } => {
             let inner = try_encode(command).expect("only these commands can have a retry key");
             assert!(bytes.ends_with(&inner), "{command:?} has another encoding: {inner:?}");
         }
@@ -125,7 +125,9 @@ fn try_encode(command: &LogCommand) -> Option<Bytes> {
         LogCommand::Move(command) => Some(command.encode()),
         LogCommand::Lease(command) => Some(command.encode()),
         LogCommand::Checkpoint => Some(LogCommand::encode_checkpoint()),
-        LogCommand::Once { .. } | LogCommand::Compact(_) | LogCommand::Forget(_) => None,
+        LogCommand::WithRetryKey { .. } | LogCommand::Compact(_) | LogCommand::ForgetAnswers(_) => {
+            None
+        }
     }
 }
 

@@ -1,5 +1,6 @@
-//! A *move* transfers slots from a source cluster to a destination cluster, in *pieces* of data.
-//! This module has the fuzz target for those pieces, and a sample move that other targets use too.
+//! A *move* transfers slots (groups of keys) from a source cluster to a destination cluster, in
+//! *pieces* of data. This module has the fuzz target for those pieces, and a sample move that other
+//! targets use too.
 
 use std::sync::LazyLock;
 
@@ -22,8 +23,8 @@ use super::files::{check_snapshot, restore, snapshot_bytes};
 /// contain snapshots of the two stores at each stage.
 pub struct SampleMove {
     pub id: MoveId,
-    /// The source store at three stages: while it exports the slots, after it has frozen them, and
-    /// after it has released them.
+    /// The source store at three stages: while it exports the slots, after it has frozen them
+    /// (stopped writes to them), and after it has released them to the destination.
     pub sources: [Bytes; 3],
     /// Pairs of (destination store before a piece, that piece). The first piece has the keys, the
     /// second has later changes, and the third is the final piece.
@@ -36,7 +37,7 @@ pub static SAMPLE_MOVE: LazyLock<SampleMove> = LazyLock::new(sample_move);
 
 /// Fuzzes the pieces of a move. The input replaces each piece of the sample move in turn. The
 /// destination's snapshot must be valid afterwards, and again after the commands that activate and
-/// drop the slots.
+/// drop the slots. Returns whether the input was accepted.
 pub fn pieces(input: &[u8]) -> bool {
     let SampleMove { id, pieces, .. } = &*SAMPLE_MOVE;
     let stage = MoveCommand::Stage(id.clone(), Bytes::copy_from_slice(input));
@@ -98,7 +99,7 @@ fn sample_move() -> SampleMove {
         let reply = apply(source, MoveCommand::Export(id.clone(), step).encode());
         (reply, snapshot_bytes(source))
     };
-    let copy = |source: &SharedStore, destination: &mut SharedStore| {
+    let copy_piece = |source: &SharedStore, destination: &mut SharedStore| {
         let (before, from) =
             (snapshot_bytes(destination), destination.view().import_progress().next);
         let request = ShardRequest::Piece { id: id.clone(), from, bytes_max: 4096 };
@@ -110,13 +111,13 @@ fn sample_move() -> SampleMove {
     };
     apply(&mut destination, MoveCommand::Import(id.clone(), slots.clone()).encode());
     export(&mut source, ExportStep::Begin { slots, epoch: map.epoch() });
-    let keys = copy(&source, &mut destination);
+    let keys = copy_piece(&source, &mut destination);
     // The first three bytes give the write the retry key "r".
     apply(&mut source, [&b"\x06\x01r"[..], &put("c", Expiry::Never).encode()].concat().into());
     let exporting = snapshot_bytes(&source);
-    let changes = copy(&source, &mut destination);
+    let changes = copy_piece(&source, &mut destination);
     let (_, frozen) = export(&mut source, ExportStep::Freeze);
-    let last = copy(&source, &mut destination);
+    let last = copy_piece(&source, &mut destination);
     let (reply, released) = export(&mut source, ExportStep::Release);
     assert!(matches!(reply, Reply::Export(Some(ExportState::Released { .. }))), "{reply:?}");
     let (sources, ready) = ([exporting, frozen, released], snapshot_bytes(&destination));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use carp::draft::MembershipTable;
 use carp::{Moved, Ownership, ShardMap};
-use kv_client::headers::{parse_etags, position_after};
+use kv_client::headers::{parse_etags, position_after_event};
 use kv_client::json::lease::GrantRequest;
 use kv_client::json::members::{AddRequest, TransferRequest, UpdateRequest};
 use kv_client::json::transaction::{parse, to_json};
@@ -34,7 +34,8 @@ pub fn transaction(input: &[u8]) -> bool {
     true
 }
 
-/// Shard maps in JSON: either a complete map, or one that lists only the members.
+/// Shard maps (which cluster owns which keys) in JSON: either a complete map, or one that lists
+/// only the members.
 pub fn shard_map(input: &[u8]) -> bool {
     let Ok(map) = ShardMap::create_from_json(input) else { return false };
     assert_eq!(ShardMap::from_json(map.to_json().as_bytes()).as_ref(), Ok(&map));
@@ -104,7 +105,7 @@ pub fn headers(input: &[u8]) -> bool {
     });
     let credentials = Credentials::parse(text)
         .inspect(|it| assert!(it.name.is_some() || text.contains(&it.token)));
-    let next = position_after(text).inspect(|next| assert!(text.parse().ok() < Some(*next)));
+    let next = position_after_event(text).inspect(|next| assert!(text.parse().ok() < Some(*next)));
     let is_node = hex_id::parse(text).is_some() | text.parse::<PeerSpec>().is_ok();
     revisions.is_some() || credentials.is_some() || next.is_some() || is_node
 }
@@ -121,6 +122,7 @@ pub fn bodies(input: &[u8]) -> bool {
         | body(input).is_some_and(is_admitted)
 }
 
+/// Parses the input as JSON. If that succeeds, checks that the value survives a round trip.
 fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(input: &[u8]) -> Option<T> {
     let body: T = serde_json::from_slice(input).ok()?;
     let again = serde_json::to_vec(&body).expect("a parsed body can be serialized");

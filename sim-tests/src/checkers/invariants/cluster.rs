@@ -36,8 +36,8 @@ const STEPS_PER_BOUNDS_CHECK: u64 = 64;
 /// than this, because no cluster ever goes through so many elections.
 pub const TERM_JUMP_MAX: u64 = 1 << 32;
 
-/// How many chunks of one snapshot may be unsynced on a disk. The leader sends a chunk when the
-/// previous chunk is synced, but a delayed duplicate of an earlier chunk may arrive too.
+/// How many chunks of one snapshot are allowed to be unsynced on a disk. The leader sends a chunk
+/// when the previous chunk is synced, but a delayed duplicate of an earlier chunk may arrive too.
 const UNSYNCED_CHUNKS_MAX: u64 = 2;
 
 /// The maximum number of files in a data directory.
@@ -57,11 +57,12 @@ pub struct ClusterRules<A: App> {
     nodes: PerMachine<NodeId>,
     processes: PerMachine<Option<ProcessRecord>>,
     /// Machines whose disks the plan has damaged.
-    damaged: MachineSet,
+    damaged_disks: MachineSet,
     /// Machines whose disks have failed or been full because of the plan.
-    failing: MachineSet,
+    failing_disks: MachineSet,
     /// The highest term that any node has reached.
-    term: Term,
+    highest_term: Term,
+    /// The id of the cluster; `None` until the nodes have formed it.
     id: Option<ClusterId>,
     /// Whether the plan has destroyed the data of the whole cluster, and the nodes have formed a
     /// new cluster. Nothing is checked after that.
@@ -75,7 +76,7 @@ pub struct ClusterRules<A: App> {
 #[derive(Debug, Default)]
 struct DiskRecord {
     /// The log after all writes that were handed to the disk, synced or not.
-    issued: LogPositions,
+    issued_log: LogPositions,
     /// The data that the disk has synced.
     durable: Durable,
     /// The data that the disk has to keep.
@@ -83,7 +84,8 @@ struct DiskRecord {
     /// One element for each snapshot chunk that was handed to the disk but is not synced: the
     /// position of its snapshot.
     unsynced_chunks: Vec<LogPosition>,
-    /// For each process that has run on the disk: the first and the last id of its requests.
+    /// For each process that has run on the disk: the first and the last id of its requests. The
+    /// first id is `u64::MAX` until the process has sent a request.
     request_ids: Vec<(u64, u64)>,
 }
 
@@ -94,7 +96,7 @@ struct ProcessRecord {
     core_state: invariants::CoreState,
     /// The message that the replica is processing, if the replica has to ignore it.
     ignored_message: Option<IgnoredMessage>,
-    /// The requests for votes or pre-votes of its last campaign.
+    /// The requests for votes or pre-votes in this process's last election attempt.
     campaign: Campaign,
     /// The last snapshot that this process has sent to each follower.
     transfers: BTreeMap<NodeId, Transfer>,
@@ -109,7 +111,8 @@ struct ProcessRecord {
     /// The term and id of the newest message received from a leader.
     newest_from_leader: (Term, u64),
     /// When the replica had last heard from its leader (`raft.contact()`) before the current
-    /// message. Set only while the replica processes an out-of-order message from the leader.
+    /// message. The outer `Option` is `Some` only while the replica processes an out-of-order
+    /// message from the leader.
     contact_before_late_message: Option<Option<Time>>,
     /// Since when a snapshot has been due without having begun.
     snapshot_due_since: Option<Time>,
@@ -130,7 +133,7 @@ struct Campaign {
     /// The term of the requests, and whether they ask for real votes.
     kind: (Term, bool),
     /// The nodes that were asked.
-    asked: Vec<NodeId>,
+    asked_nodes: Vec<NodeId>,
     /// The first and the last request id.
     ids: (u64, u64),
 }
@@ -140,16 +143,16 @@ impl Campaign {
         let is_vote = matches!(body, Body::RequestVote { .. });
         // All vote requests of a term belong to one campaign. Pre-vote requests belong to the same
         // campaign only if their ids are consecutive.
-        let is_new = !is_vote && *id != self.ids.1 + 1;
-        if self.kind != (*term, is_vote) || is_new {
-            *self = Campaign { kind: (*term, is_vote), asked: Vec::new(), ids: (*id, *id) };
+        let is_new_pre_vote = !is_vote && *id != self.ids.1 + 1;
+        if self.kind != (*term, is_vote) || is_new_pre_vote {
+            *self = Campaign { kind: (*term, is_vote), asked_nodes: Vec::new(), ids: (*id, *id) };
         }
-        self.asked.push(*to);
+        self.asked_nodes.push(*to);
         self.ids.1 = *id;
     }
 
     fn contains_request(&self, id: u64) -> bool {
-        !self.asked.is_empty() && self.ids.0 <= id && id <= self.ids.1
+        !self.asked_nodes.is_empty() && self.ids.0 <= id && id <= self.ids.1
     }
 }
 
@@ -171,9 +174,9 @@ impl<A: App> Default for ClusterRules<A> {
             disks: BTreeMap::new(),
             nodes: (0..MACHINES_MAX).map(|_| NodeId(0)).collect(),
             processes: PerMachine::default(),
-            damaged: MachineSet::default(),
-            failing: MachineSet::default(),
-            term: Term(0),
+            damaged_disks: MachineSet::default(),
+            failing_disks: MachineSet::default(),
+            highest_term: Term(0),
             id: None,
             was_destroyed: false,
             steps: 0,
@@ -198,7 +201,7 @@ impl<A: App> ClusterRules<A> {
             (MachineEvent::Started { node, recovered }, _) => {
                 if std::mem::replace(&mut self.nodes[machine], *node) != *node {
                     // A different node id means a different disk, so earlier damage does not apply.
-                    self.damaged.remove(machine);
+                    self.damaged_disks.remove(machine);
                 }
                 match (recovered, replica) {
                     (Some(recovered), Some(replica)) => {
@@ -239,17 +242,17 @@ impl<A: App> ClusterRules<A> {
                         process.last_heartbeat_reply_at = now;
                     }
                 }
-                self.before_message(machine, message, replica.raft(), replica.pending())
+                self.before_message(machine, message, replica.raft(), replica.pending_counts())
             }
             (MachineEvent::Received, Some(replica)) => {
-                self.after_message(machine, replica.raft(), replica.pending())
+                self.after_message(machine, replica.raft(), replica.pending_counts())
             }
             (MachineEvent::Stepped, Some(replica)) => {
                 self.check_proposals(
                     machine,
                     replica.raft(),
                     replica.applied(),
-                    replica.pending().0,
+                    replica.pending_counts().0,
                 )?;
                 self.after_step(now, machine, replica.raft(), view)?;
                 self.steps += 1;
@@ -267,7 +270,7 @@ impl<A: App> ClusterRules<A> {
                 Ok(())
             }
             (MachineEvent::Sent(message), _) => {
-                self.check_request(now, machine, message, view)?;
+                self.check_sent_request(now, machine, message, view)?;
                 self.check_acknowledgement(machine, message, view)
             }
             (MachineEvent::Applied { at, command, replies_digest, state_digest }, _) => {
@@ -315,12 +318,13 @@ impl<A: App> ClusterRules<A> {
         self.freshness.check_answer(op, index, self.ledger.committed())
     }
 
-    /// Remembers which disks the plan damages, and which it makes fail.
+    /// Remembers which disks the plan damages, and which it makes fail. `on` is the machine that
+    /// the fault hit.
     pub(super) fn note_disk_fault(&mut self, fault: &Fault, on: Option<Machine>) {
         match (fault, on) {
             (Fault::Swap { one, other, .. }, _) => {
-                self.damaged.insert(*one);
-                self.damaged.insert(*other);
+                self.damaged_disks.insert(*one);
+                self.damaged_disks.insert(*other);
             }
             (
                 Fault::Wipe { .. }
@@ -332,9 +336,9 @@ impl<A: App> ClusterRules<A> {
                 }
                 | Fault::Rot { .. },
                 Some(machine),
-            ) => self.damaged.insert(machine),
+            ) => self.damaged_disks.insert(machine),
             (Fault::DiskError { .. } | Fault::FullDisk { .. }, Some(machine)) => {
-                self.failing.insert(machine);
+                self.failing_disks.insert(machine);
             }
             _ => {}
         }
@@ -349,18 +353,18 @@ impl<A: App> ClusterRules<A> {
         raft: &Raft,
     ) -> CheckResult {
         let disk = self.disks.entry(node).or_default();
-        disk.durable.check_recovered(node, recovered, &disk.issued)?;
+        disk.durable.check_recovered(node, recovered, &disk.issued_log)?;
         let mut positions = LogPositions::new(recovered.log_start);
         for entry in &recovered.entries {
             self.ledger.append(node, &positions, entry)?;
             positions.push(entry.position);
         }
-        disk.issued = positions.clone();
+        disk.issued_log = positions.clone();
         disk.unsynced_chunks.clear();
         disk.request_ids.push((u64::MAX, 0));
         disk.durable = Durable::from_recovered(recovered, positions);
         self.states.on_started(machine);
-        self.term = self.term.max(raft.term());
+        self.highest_term = self.highest_term.max(raft.term());
         self.processes[machine] = Some(ProcessRecord {
             raft: RaftState::of(raft),
             core_state: invariants::CoreState::of(raft),
@@ -392,8 +396,8 @@ impl<A: App> ClusterRules<A> {
 
     fn check_exit(&self, machine: Machine, exit: &Exit, has_wrong_file: bool) -> CheckResult {
         let injected = InjectedFaults {
-            damaged: self.damaged.contains(machine),
-            disk_fails: self.failing.contains(machine),
+            damaged: self.damaged_disks.contains(machine),
+            disk_has_failed: self.failing_disks.contains(machine),
             wrong_file: has_wrong_file,
         };
         process::check_exit(machine, exit, injected)
@@ -406,8 +410,9 @@ impl<A: App> ClusterRules<A> {
         }
     }
 
-    /// Called before the replica processes a message. Checks that the cluster has reached the
-    /// message's term (I17). If the message must be ignored, saves the state for `after_message`.
+    /// Called before the replica processes a message. Checks that some node of the cluster has
+    /// reached the message's term (I17). If the message must be ignored, saves the state for
+    /// `after_message`.
     fn before_message(
         &mut self,
         machine: Machine,
@@ -416,9 +421,9 @@ impl<A: App> ClusterRules<A> {
         pending: (usize, usize),
     ) -> CheckResult {
         let Message { from, term, id, body, .. } = message;
-        let is_absurd = self.term.0 + TERM_JUMP_MAX < term.0;
-        if !is_absurd {
-            process::check_known_term(machine, *term, self.term)?;
+        let is_term_absurd = self.highest_term.0 + TERM_JUMP_MAX < term.0;
+        if !is_term_absurd {
+            process::check_known_term(machine, *term, self.highest_term)?;
         }
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         if body.is_from_leader() && *term == raft.term() {
@@ -428,13 +433,13 @@ impl<A: App> ClusterRules<A> {
                 process.newest_from_leader = (*term, *id);
             }
         }
-        // Pre-votes and their answers are not ignored because of an old term.
-        let has_no_term = matches!(body, Body::PreVote { .. } | Body::PreVoteReply { .. });
-        // A reply that says the node was removed does not count as a vote: it is valid even if it
-        // is late.
+        // A pre-vote or its answer is processed even if its term is old.
+        let is_pre_vote = matches!(body, Body::PreVote { .. } | Body::PreVoteReply { .. });
+        // A reply that says the node was removed does not count as a vote, because such a reply is
+        // valid even if it arrives late.
         let is_vote =
             matches!(body, Body::VoteReply { .. } | Body::PreVoteReply { removed: None, .. });
-        let because = if is_absurd || *term < raft.term() && !has_no_term {
+        let because = if is_term_absurd || *term < raft.term() && !is_pre_vote {
             IgnoredBecause::Term
         } else if is_vote && *term <= raft.term() && !process.campaign.contains_request(*id) {
             IgnoredBecause::LateVote
@@ -493,7 +498,7 @@ impl<A: App> ClusterRules<A> {
 
     /// Called for each message that is sent. Records vote requests, and checks that snapshot chunks
     /// are not resent too often (I22).
-    fn check_request(
+    fn check_sent_request(
         &mut self,
         now: Time,
         machine: Machine,
@@ -506,9 +511,9 @@ impl<A: App> ClusterRules<A> {
                 process.campaign.record_request(message)
             }
             Body::InstallSnapshot { meta, offset, .. } => {
-                let pause = view.plan().settings.election_timeout_min * 4 / 5;
+                let resend_pause = view.plan().settings.election_timeout_min * 4 / 5;
                 let transfer = process.transfers.entry(message.to).or_default();
-                transfer.record_chunk(now, pause, meta, *offset);
+                transfer.record_chunk(now, resend_pause, meta, *offset);
                 return transfer.check(machine);
             }
             _ => {}
@@ -527,10 +532,11 @@ impl<A: App> ClusterRules<A> {
         let node = self.nodes[machine];
         let Some(process) = &mut self.processes[machine] else { return Ok(()) };
         let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
-        disk.note_install(raft);
-        // After a pause, a leader may compact its log before it reads the replies that queued up.
-        // So only replies that had arrived by the previous step count as contact with a follower.
-        let answered = process.heartbeat_reply_at_last_step;
+        disk.note_installed_snapshot(raft);
+        // After its process was paused, a leader might compact its log before it reads the replies
+        // that queued up. So only replies that had arrived by the previous step count as contact
+        // with a follower.
+        let last_reply_at = process.heartbeat_reply_at_last_step;
         process.heartbeat_reply_at_last_step = process.last_heartbeat_reply_at;
         let before = process.raft;
         let now = RaftState::of(raft);
@@ -539,7 +545,7 @@ impl<A: App> ClusterRules<A> {
         if now == before {
             return Ok(());
         }
-        self.term = self.term.max(now.hard_state.term);
+        self.highest_term = self.highest_term.max(now.hard_state.term);
         raft_state::check_change(node, &before, &now)?;
         // The core's own rules. They panic with a description; the panic is reported as I20.
         invariants::check(raft);
@@ -552,10 +558,11 @@ impl<A: App> ClusterRules<A> {
             // Check that compaction keeps the entries that followers need, with two exceptions. A
             // node may have removed such entries before it was elected. And a leader that hears
             // from nobody does not know what its followers need.
-            let has_contact = || time < answered + view.plan().settings.election_timeout_min / 4;
+            let has_contact =
+                || time < last_reply_at + view.plan().settings.election_timeout_min / 4;
             if before.role == RoleName::Leader && before.start < now.start && has_contact() {
                 let settings = view.plan().settings_of(machine);
-                snapshots::check_kept_log(
+                snapshots::check_needed_entries_kept(
                     machine,
                     raft,
                     before.start,
@@ -570,17 +577,18 @@ impl<A: App> ClusterRules<A> {
         }
         durability::check_durable_index(node, &now, &disk.durable)?;
         if before.committed < now.committed {
-            let ClusterRules { ledger, disks, damaged, .. } = self;
+            let ClusterRules { ledger, disks, damaged_disks, .. } = self;
             // A damaged disk counts as holding every entry, because an injected fault caused the
             // loss.
             let holds = |member: NodeId, at| {
-                view.machine_of(member).is_none_or(|machine| damaged.contains(machine))
+                view.machine_of(member).is_none_or(|machine| damaged_disks.contains(machine))
                     || disks.get(&member).is_some_and(|disk| disk.durable.log.holds_or_covers(at))
             };
             let (from, term_at) = (before.committed, |index| log.term_at(index));
             // A leader that has committed a membership may append the next one in the same step.
-            let is_new = before.last.index < log.membership_position().index;
-            let previous = Some(log.previous_membership()).filter(|it| is_new && !it.is_empty());
+            let is_new_membership = before.last.index < log.membership_position().index;
+            let previous =
+                Some(log.previous_membership()).filter(|it| is_new_membership && !it.is_empty());
             let memberships = [log.membership(), previous.unwrap_or(log.membership())];
             ledger.commit(node, from, &now, &memberships, term_at, holds)?;
         }
@@ -603,10 +611,10 @@ impl<A: App> ClusterRules<A> {
         check("waiting inputs", view.waiting_inputs(machine) as u64, inputs_max as u64)?;
         let (files, bytes) = view.disk(machine).used();
         check("files", files as u64, FILES_MAX as u64)?;
-        let DiskRecord { retained, issued, .. } =
+        let DiskRecord { retained, issued_log, .. } =
             &*self.disks.entry(self.nodes[machine]).or_default();
         // If snapshots were damaged, the node keeps the log from an older snapshot, or all of it.
-        if !self.damaged.contains(machine) {
+        if !self.damaged_disks.contains(machine) {
             check("bytes in files", bytes, retained.disk_bytes_max(settings))?;
             if let Some(storage) = view.storage(machine) {
                 let limit = retained.segment_bytes_max(settings);
@@ -615,9 +623,9 @@ impl<A: App> ClusterRules<A> {
         }
         let log = raft.log();
         // The entries that were just appended are not handed to the disk yet.
-        let end = log.last().index.min(issued.last().index);
-        let held = log.size_between(log.start().index.min(end), end);
-        check("bytes of log in memory", held, retained.log_bytes_max(settings))?;
+        let end = log.last().index.min(issued_log.last().index);
+        let bytes_in_memory = log.size_between(log.start().index.min(end), end);
+        check("bytes of log in memory", bytes_in_memory, retained.log_bytes_max(settings))?;
         if let Some(process) = &mut self.processes[machine] {
             // A node that was removed from the cluster need not take snapshots.
             let is_due = !process.is_writing_snapshot
@@ -650,9 +658,11 @@ impl<A: App> ClusterRules<A> {
         let node = self.nodes[machine];
         let disk = self.disks.entry(node).or_default();
         if let Some(from) = write.truncate_from {
-            let leads = raft.role_name() == RoleName::Leader;
-            ensure(!leads, Rule::I2, || format!("leader {node} truncates its log from {from}"))?;
-            disk.issued.truncate(from);
+            let is_leader = raft.role_name() == RoleName::Leader;
+            ensure(!is_leader, Rule::I2, || {
+                format!("leader {node} truncates its log from {from}")
+            })?;
+            disk.issued_log.truncate(from);
         }
         disk.retained.add_write(write);
         disk.unsynced_chunks.extend(snapshots::chunk_positions(write));
@@ -662,8 +672,8 @@ impl<A: App> ClusterRules<A> {
             process::check_bound(machine, "unsynced snapshot chunks", chunks, limit)?;
         }
         for entry in &write.entries {
-            self.ledger.append(node, &disk.issued, entry)?;
-            disk.issued.push(entry.position);
+            self.ledger.append(node, &disk.issued_log, entry)?;
+            disk.issued_log.push(entry.position);
         }
         for operation in &write.snapshots {
             if let SnapshotWrite::Install(meta) | SnapshotWrite::RecordInLog(meta) = operation {
@@ -742,15 +752,15 @@ impl DiskRecord {
 
     /// Updates this record once the replica has installed a snapshot from the leader, which may
     /// have replaced its log.
-    fn note_install(&mut self, raft: &Raft) {
+    fn note_installed_snapshot(&mut self, raft: &Raft) {
         let log = raft.log();
         if let Some(at) = self.durable.installing
             && log.snapshot().position == at
         {
             self.durable.installing = None;
             self.retained.add_snapshot(at.index);
-            if log.start() == at && !self.issued.holds(at) {
-                self.issued = LogPositions::new(at);
+            if log.start() == at && !self.issued_log.holds(at) {
+                self.issued_log = LogPositions::new(at);
                 self.durable.log = LogPositions::new(at);
             }
         }

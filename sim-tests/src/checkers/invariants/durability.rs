@@ -44,11 +44,11 @@ impl Durable {
     /// I7 and I14: a process that starts finds the term, the vote and all entries that were synced.
     ///
     /// `issued` is the log after all writes, synced or not. A synced entry that is not in `issued`
-    /// may be missing, because a truncation can reach the disk without a sync.
+    /// is allowed to be missing, because a truncation can reach the disk without a sync.
     ///
     /// The rule also applies to damaged disks: all damage that the simulation causes is detectable,
     /// so the process must refuse to start if data is lost. A wiped disk gets a new node id, so
-    /// nothing is expected of it.
+    /// none of its earlier data is expected.
     pub fn check_recovered(
         &self,
         node: NodeId,
@@ -58,13 +58,13 @@ impl Durable {
         check_hard_state(node, self.hard_state, found.hard_state)?;
         let last = self.log.last_common(issued);
         let snapshot = found.snapshot.as_ref().map(|meta| meta.position).unwrap_or_default();
-        // Installing a snapshot also removes later entries of an older term, because they conflict
-        // with the snapshot.
-        let covered = last.index <= snapshot.index
+        // An entry with a higher index than the snapshot's, but a lower term, conflicts with the
+        // snapshot. Installing the snapshot removes such an entry, so it may be missing.
+        let is_recovered = last.index <= snapshot.index
             || last.term < snapshot.term
             || found.entries.iter().any(|entry| entry.position == last)
             || found.log_start == last;
-        ensure(covered, Rule::I14, || {
+        ensure(is_recovered, Rule::I14, || {
             let end = found.entries.last().map_or(found.log_start, |entry| entry.position);
             format!(
                 "{node} had synced {last}, but recovered only up to {end} (snapshot {snapshot})"
@@ -79,11 +79,11 @@ pub fn check_second_recovery(node: NodeId, first: &Recovered, second: &Recovered
     let covered = first.snapshot.as_ref().map(|meta| meta.position.index).unwrap_or_default();
     let start = second.log_start;
     let expected = first.entries.iter().filter(|entry| start.index < entry.index());
-    let same = (first.hard_state, &first.snapshot) == (second.hard_state, &second.snapshot)
+    let is_same = (first.hard_state, &first.snapshot) == (second.hard_state, &second.snapshot)
         && first.log_start <= start
         && (start == first.log_start || start.index <= covered)
         && expected.eq(&second.entries);
-    ensure(same, Rule::I14, || {
+    ensure(is_same, Rule::I14, || {
         let end = |it: &Recovered| it.entries.last().map_or(it.log_start, |entry| entry.position);
         let describe = |it: &Recovered| {
             let snapshot = it.snapshot.as_ref().map(|meta| meta.position).unwrap_or_default();
@@ -98,7 +98,7 @@ pub fn check_second_recovery(node: NodeId, first: &Recovered, second: &Recovered
 }
 
 /// I14: called when a node has started although a fault had replaced one of its files with a wrong
-/// file (see `disk.rs`). That is allowed only for files that recovery may ignore.
+/// file (see `disk.rs`). That is allowed only for files that recovery can safely ignore.
 pub fn check_start_with_wrong_file(machine: Machine, wrong: WrongFile) -> CheckResult {
     ensure(!wrong.must_be_refused(), Rule::I14, || {
         let WrongFile { kind, origin, .. } = wrong;
@@ -141,8 +141,10 @@ pub fn check_message(message: &Message, disk: &Durable) -> CheckResult {
         format!("{from} acknowledges {matched}, but its disk ends at {last}")
     })?;
     ensure(*term <= disk.hard_state.term, Rule::I9, || {
-        let held = disk.hard_state.term;
-        format!("{from} acknowledges {matched} in term {term}, but its disk holds term {held}")
+        let term_on_disk = disk.hard_state.term;
+        format!(
+            "{from} acknowledges {matched} in term {term}, but its disk holds term {term_on_disk}"
+        )
     })
 }
 
@@ -213,9 +215,10 @@ mod tests {
             Rule::I9
         );
         let (received, applied) = (Index(9), Index(5));
-        let beat = |matched| Body::HeartbeatReply { round: 1, matched, received, applied };
-        assert!(check_message(&message(3, beat(Index::ZERO)), &disk()).is_ok());
-        assert!(check_message(&message(2, beat(Index(6))), &disk()).is_err());
+        let heartbeat_reply =
+            |matched| Body::HeartbeatReply { round: 1, matched, received, applied };
+        assert!(check_message(&message(3, heartbeat_reply(Index::ZERO)), &disk()).is_ok());
+        assert!(check_message(&message(2, heartbeat_reply(Index(6))), &disk()).is_err());
         let complete = Body::SnapshotReply { position: at(7, 2), next_offset: None };
         assert!(check_message(&message(2, complete), &disk()).is_err());
     }
@@ -258,8 +261,8 @@ mod tests {
         assert_eq!(check(&found(4)).expect_err("5 is gone").rule, Rule::I14);
         let forgotten = Recovered { hard_state: HardState::default(), ..found(5) };
         assert_eq!(check(&forgotten).expect_err("the vote is gone").rule, Rule::I7);
-        // A write that truncates the log from 4 on was not synced yet: 4 and 5 may be gone, 3 may
-        // not.
+        // A write that truncates the log from 4 on was not synced yet: 4 and 5 are allowed to be
+        // gone, but 3 must be found.
         let mut issued = disk().log;
         issued.truncate(Index(4));
         issued.push(at(4, 3));
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn i14_a_second_recovery_finds_the_same() {
+    fn i14_a_second_recovery_finds_the_same_data_as_the_first() {
         let found = |term| Recovered {
             hard_state: HardState { term: Term(term), vote: None },
             ..Recovered::default()
@@ -284,11 +287,11 @@ mod tests {
             snapshot: Some(SnapshotMeta { position: at(4, 2), ..SnapshotMeta::default() }),
             ..found(3)
         };
-        let again =
+        let check_both =
             |first: &Recovered, second: &Recovered| check_second_recovery(NodeId(1), first, second);
-        assert!(again(&found(3), &found(3)).is_ok());
-        assert!(again(&log(2, 6), &log(2, 6)).is_ok());
-        assert!(again(&log(2, 6), &log(4, 6)).is_ok(), "a snapshot covers what is gone");
+        assert!(check_both(&found(3), &found(3)).is_ok());
+        assert!(check_both(&log(2, 6), &log(2, 6)).is_ok());
+        assert!(check_both(&log(2, 6), &log(4, 6)).is_ok(), "a snapshot covers what is gone");
         for (first, second) in [
             (found(3), found(4)),
             (log(2, 6), log(5, 6)),
@@ -296,7 +299,7 @@ mod tests {
             (log(4, 6), log(2, 6)),
             (log(2, 6), Recovered { snapshot: None, ..log(2, 6) }),
         ] {
-            assert_eq!(again(&first, &second).expect_err("they differ").rule, Rule::I14);
+            assert_eq!(check_both(&first, &second).expect_err("they differ").rule, Rule::I14);
         }
     }
 
@@ -327,7 +330,7 @@ mod tests {
         for file in [segment, foreign] {
             let changed = check_wrong_file_unchanged(machine, file, false);
             assert_eq!(
-                check_start_with_wrong_file(machine, file).expect_err("foreign").rule,
+                check_start_with_wrong_file(machine, file).expect_err("must be refused").rule,
                 Rule::I14
             );
             assert_eq!(changed.expect_err("the file was changed").rule, Rule::I14);

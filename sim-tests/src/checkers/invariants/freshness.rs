@@ -6,13 +6,14 @@ use raft_core::types::Index;
 use crate::app::OpId;
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// Tracks, for one cluster, how recent the state behind each answer has to be.
+/// Tracks, for one cluster, how recent a state must be to answer each operation from it.
 #[derive(Debug, Default)]
 pub struct Freshness {
-    /// The highest log index from whose state any operation has been answered so far.
+    /// The highest log index that any answer so far has reflected.
     highest_answered: Index,
-    /// For each operation: the lowest log index whose state may be used for the answer. This is the
-    /// value of `highest_answered` when the operation began, or 0 for writes and stale reads.
+    /// For each operation: the lowest log index whose state is recent enough for the answer. This
+    /// is the value of `highest_answered` when the operation began, or 0 for writes and stale
+    /// reads.
     index_min: Vec<Index>,
 }
 
@@ -58,7 +59,7 @@ mod tests {
         );
         freshness.begin(OpId(4), true);
         assert_eq!(
-            freshness.check_answer(OpId(4), Index(9), Index(8)).expect_err("early").rule,
+            freshness.check_answer(OpId(4), Index(9), Index(8)).expect_err("uncommitted").rule,
             Rule::I12
         );
     }

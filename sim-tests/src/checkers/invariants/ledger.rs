@@ -23,7 +23,7 @@ pub struct Ledger {
     /// The term of each committed entry, from index 1 on.
     committed: Vec<Term>,
     /// For each committed entry: the current term of the node that first committed it.
-    committed_in: Vec<Term>,
+    committed_in_term: Vec<Term>,
     leaders: BTreeMap<Term, NodeId>,
     /// Memberships by the position of their entry.
     memberships: BTreeMap<(Index, Term), Membership>,
@@ -53,8 +53,8 @@ impl Ledger {
     /// changes (I10).
     pub fn append(&mut self, node: NodeId, log: &LogPositions, entry: &Entry) -> CheckResult {
         let (at, after) = (entry.position, log.last());
-        let follows = at.index == after.index.next() && after.term <= at.term;
-        ensure(follows, Rule::I3, || format!("{node} appends {at} after {after}"))?;
+        let is_successor = at.index == after.index.next() && after.term <= at.term;
+        ensure(is_successor, Rule::I3, || format!("{node} appends {at} after {after}"))?;
         let payload_digest = digest(&entry.payload);
         let new = KnownEntry { term: at.term, term_before: after.term, payload_digest };
         let offset = at.index.0 as usize;
@@ -91,12 +91,13 @@ impl Ledger {
     ) -> CheckResult {
         self.memberships.insert((at.index, at.term), membership.clone());
         // Entries that a snapshot covers are committed.
-        let is_before = |(index, term): &(Index, Term)| match log.term_at(*index) {
-            Some(held) => held == *term,
+        let is_in_this_log = |(index, term): &(Index, Term)| match log.term_at(*index) {
+            Some(found) => found == *term,
             None => self.committed.get(index.0 as usize - 1) == Some(term),
         };
         let mut before = self.memberships.range(..(at.index, Term(0))).rev();
-        let Some((&(changed_at, _), old)) = before.find(|(position, _)| is_before(position)) else {
+        let Some((&(changed_at, _), old)) = before.find(|(position, _)| is_in_this_log(position))
+        else {
             return Ok(());
         };
         ensure(changed_at <= self.committed(), Rule::I10, || {
@@ -126,26 +127,27 @@ impl Ledger {
         ensure(first == node, Rule::I1, || format!("{first} and {node} both lead term {term}"))?;
         if before.role == now.role && before.hard_state.term == term {
             let only_appended = before.last.index <= now.last.index
-                && term_at(before.last.index).is_none_or(|held| held == before.last.term);
+                && term_at(before.last.index).is_none_or(|found| found == before.last.term);
             return ensure(only_appended, Rule::I2, || {
                 format!("leader {node} dropped {}: its log ends with {}", before.last, now.last)
             });
         }
-        // A candidate whose own vote was synced late may become leader of an old term. It need not
+        // A candidate whose own vote was synced late can become leader of an old term. It need not
         // hold entries that leaders of later terms have committed by then (thesis 3.6.3).
-        let older = self.committed_in.iter().rposition(|committed_in| *committed_in < term);
-        let Some(at) = older else { return Ok(()) };
-        let (committed, its_term) = (Index(at as u64 + 1), self.committed[at]);
-        let holds = committed <= now.start || term_at(committed) == Some(its_term);
+        let last_of_earlier_term =
+            self.committed_in_term.iter().rposition(|committed_in_term| *committed_in_term < term);
+        let Some(at) = last_of_earlier_term else { return Ok(()) };
+        let (committed, entry_term) = (Index(at as u64 + 1), self.committed[at]);
+        let holds = committed <= now.start || term_at(committed) == Some(entry_term);
         ensure(holds, Rule::I4, || {
-            format!("{node} leads term {term} without {committed}@{its_term}, which is committed")
+            format!("{node} leads term {term} without {committed}@{entry_term}, which is committed")
         })
     }
 
-    /// Records that the commit index of `node` rises from `from` to `now.committed`. Checks that
-    /// all nodes commit the same entries (I4), that the entries are durable on a quorum in at least
-    /// one of the `memberships` (I6), and that a leader commits by counting replicas only if the
-    /// entry is of its own term (I11). `term_at` looks up terms in the node's log, and `holds` says
+    /// Records that the commit index of `node` rises from `from` to `now.committed`. Checks three
+    /// rules. All nodes commit the same entries (I4). The entries are durable on a quorum in at
+    /// least one of the `memberships` (I6). A leader commits by counting replicas only if the entry
+    /// is of its own term (I11). `term_at` looks up terms in the node's log, and `holds` says
     /// whether an entry is durable on a member.
     pub fn commit(
         &mut self,
@@ -159,10 +161,10 @@ impl Ledger {
         let known = self.committed();
         for index in from.next().0..=now.committed.0.min(known.0) {
             let committed = self.committed[index as usize - 1];
-            let held = term_at(Index(index));
-            ensure(held.is_none_or(|held| held == committed), Rule::I4, || {
-                let held = held.unwrap_or_default();
-                format!("{node} commits {index}@{held}, but {index}@{committed} is committed")
+            let found = term_at(Index(index));
+            ensure(found.is_none_or(|found| found == committed), Rule::I4, || {
+                let found = found.unwrap_or_default();
+                format!("{node} commits {index}@{found}, but {index}@{committed} is committed")
             })?;
         }
         if now.committed <= known {
@@ -176,11 +178,11 @@ impl Ledger {
                 )
             })?;
             self.committed.push(term.unwrap_or_default());
-            self.committed_in.push(now.hard_state.term);
+            self.committed_in_term.push(now.hard_state.term);
         }
         let at = LogPosition::new(now.committed, self.committed[now.committed.0 as usize - 1]);
-        let leads = now.role == raft_core::consensus::event::RoleName::Leader;
-        ensure(!leads || at.term == now.hard_state.term, Rule::I11, || {
+        let is_leader = now.role == raft_core::consensus::event::RoleName::Leader;
+        ensure(!is_leader || at.term == now.hard_state.term, Rule::I11, || {
             format!("{node}@{} commits {at} by counting replicas", now.hard_state.term)
         })?;
         // Count the quorum without the core's code, which is under test and may be wrong.
@@ -191,9 +193,9 @@ impl Ledger {
         };
         ensure(memberships.iter().any(has_quorum), Rule::I6, || {
             let membership = memberships[0];
-            let held: Vec<NodeId> =
+            let found: Vec<NodeId> =
                 membership.members().map(|it| it.0).filter(|it| holds(*it, at)).collect();
-            format!("{node} commits {at}, which is durable only on {held:?} of {membership}")
+            format!("{node} commits {at}, which is durable only on {found:?} of {membership}")
         })
     }
 
@@ -341,17 +343,17 @@ mod tests {
         }
     }
 
-    const ALL: fn(NodeId, LogPosition) -> bool = |_, _| true;
+    const DURABLE_ON_ALL: fn(NodeId, LogPosition) -> bool = |_, _| true;
 
     #[test]
     fn i1_one_leader_per_term() {
         let mut ledger = Ledger::default();
-        let (before, leads) =
+        let (before, as_leader) =
             (now(RoleName::Candidate, 2, 0, at(0, 0)), now(RoleName::Leader, 2, 0, at(1, 2)));
-        assert!(ledger.check_leader(NodeId(1), &before, &leads, log(&[2])).is_ok());
-        assert!(ledger.check_leader(NodeId(1), &leads, &leads, log(&[2])).is_ok());
+        assert!(ledger.check_leader(NodeId(1), &before, &as_leader, log(&[2])).is_ok());
+        assert!(ledger.check_leader(NodeId(1), &as_leader, &as_leader, log(&[2])).is_ok());
         assert_eq!(
-            broken_rule(ledger.check_leader(NodeId(2), &before, &leads, log(&[2]))),
+            broken_rule(ledger.check_leader(NodeId(2), &before, &as_leader, log(&[2]))),
             Rule::I1
         );
     }
@@ -397,9 +399,13 @@ mod tests {
     #[test]
     fn i4_leaders_hold_all_committed_entries() {
         let mut ledger = Ledger::default();
-        let leads = now(RoleName::Leader, 1, 2, at(2, 1));
+        let as_leader = now(RoleName::Leader, 1, 2, at(2, 1));
         let three = voters(&[1, 2, 3]);
-        assert!(ledger.commit(NodeId(1), Index(0), &leads, &[&three], log(&[1, 1]), ALL).is_ok());
+        assert!(
+            ledger
+                .commit(NodeId(1), Index(0), &as_leader, &[&three], log(&[1, 1]), DURABLE_ON_ALL)
+                .is_ok()
+        );
         let before = now(RoleName::Candidate, 2, 0, at(1, 1));
         let after = now(RoleName::Leader, 2, 0, at(3, 2));
         assert!(ledger.check_leader(NodeId(2), &before, &after, log(&[1, 1, 2])).is_ok());
@@ -409,10 +415,17 @@ mod tests {
             broken_rule(other.check_leader(NodeId(2), &before, &after, log(&[1, 2]))),
             Rule::I4
         );
-        // A follower may not commit or apply a conflicting entry either.
-        let follows = now(RoleName::Follower, 2, 2, at(2, 2));
+        // A follower must not commit or apply a conflicting entry either.
+        let as_follower = now(RoleName::Follower, 2, 2, at(2, 2));
         assert_eq!(
-            broken_rule(other.commit(NodeId(3), Index(0), &follows, &[&three], log(&[1, 2]), ALL)),
+            broken_rule(other.commit(
+                NodeId(3),
+                Index(0),
+                &as_follower,
+                &[&three],
+                log(&[1, 2]),
+                DURABLE_ON_ALL
+            )),
             Rule::I4
         );
         assert!(other.check_committed(at(2, 1)).is_ok() && other.check_committed(at(0, 0)).is_ok());
@@ -422,8 +435,8 @@ mod tests {
 
     #[test]
     fn i6_committed_entries_are_durable_on_a_quorum() {
-        let leads = now(RoleName::Leader, 1, 1, at(1, 1));
-        for (ids, holders, wins) in [
+        let as_leader = now(RoleName::Leader, 1, 1, at(1, 1));
+        for (ids, holders, is_quorum) in [
             (&[1, 2, 3][..], 2, true),
             (&[1, 2, 3], 1, false),
             (&[1, 2, 3, 4], 2, false),
@@ -433,57 +446,79 @@ mod tests {
             let verdict = Ledger::default().commit(
                 NodeId(1),
                 Index(0),
-                &leads,
+                &as_leader,
                 &[&voters(ids)],
                 log(&[1]),
                 holds,
             );
-            assert_eq!(verdict.is_ok(), wins, "{holders} of {ids:?}");
-            assert!(wins || broken_rule(verdict) == Rule::I6);
+            assert_eq!(verdict.is_ok(), is_quorum, "{holders} of {ids:?}");
+            assert!(is_quorum || broken_rule(verdict) == Rule::I6);
         }
     }
 
     #[test]
     fn i10_one_change_at_a_time_and_quorums_overlap() {
-        let begun = || {
+        let ledger_with_three_voters = || {
             let mut ledger = Ledger::default();
             ledger
                 .append(NodeId(1), &log_ending(0, 0), &change(1, 1, &[1, 2, 3]))
                 .expect("the first membership is valid");
             ledger
         };
-        let mut early = begun();
+        let mut early = ledger_with_three_voters();
         assert_eq!(
             broken_rule(early.append(NodeId(1), &log_ending(1, 1), &change(2, 1, &[1, 2, 3, 4]))),
             Rule::I10
         );
-        let mut good = begun();
+        let mut good = ledger_with_three_voters();
         good.committed.push(Term(1));
         assert!(good.append(NodeId(1), &log_ending(1, 1), &change(2, 1, &[1, 2, 3, 4])).is_ok());
-        let mut far = begun();
-        far.committed.push(Term(1));
+        // The new voters have no node in common with the old ones.
+        let mut disjoint_voters = ledger_with_three_voters();
+        disjoint_voters.committed.push(Term(1));
         assert_eq!(
-            broken_rule(far.append(NodeId(1), &log_ending(1, 1), &change(2, 1, &[4, 5, 6]))),
+            broken_rule(disjoint_voters.append(
+                NodeId(1),
+                &log_ending(1, 1),
+                &change(2, 1, &[4, 5, 6])
+            )),
             Rule::I10
         );
-        let mut unproven = begun();
-        unproven.committed.push(Term(1));
+        // The leader of term 2 has not committed an entry of its own term yet.
+        let mut without_own_commit = ledger_with_three_voters();
+        without_own_commit.committed.push(Term(1));
         assert_eq!(
-            broken_rule(unproven.append(NodeId(1), &log_ending(1, 1), &change(2, 2, &[1, 2]))),
+            broken_rule(without_own_commit.append(
+                NodeId(1),
+                &log_ending(1, 1),
+                &change(2, 2, &[1, 2])
+            )),
             Rule::I10
         );
     }
 
     #[test]
-    fn i11_only_entries_of_the_own_term_are_counted() {
+    fn i11_a_leader_commits_by_counting_replicas_only_in_its_own_term() {
         let three = voters(&[1, 2, 3]);
-        let leads = now(RoleName::Leader, 3, 1, at(2, 3));
-        let verdict =
-            Ledger::default().commit(NodeId(1), Index(0), &leads, &[&three], log(&[1, 3]), ALL);
+        let as_leader = now(RoleName::Leader, 3, 1, at(2, 3));
+        let verdict = Ledger::default().commit(
+            NodeId(1),
+            Index(0),
+            &as_leader,
+            &[&three],
+            log(&[1, 3]),
+            DURABLE_ON_ALL,
+        );
         assert_eq!(broken_rule(verdict), Rule::I11);
-        let both = RaftState { committed: Index(2), ..leads };
-        let verdict =
-            Ledger::default().commit(NodeId(1), Index(0), &both, &[&three], log(&[1, 3]), ALL);
+        let both = RaftState { committed: Index(2), ..as_leader };
+        let verdict = Ledger::default().commit(
+            NodeId(1),
+            Index(0),
+            &both,
+            &[&three],
+            log(&[1, 3]),
+            DURABLE_ON_ALL,
+        );
         assert!(verdict.is_ok());
     }
 

@@ -1,5 +1,6 @@
-//! Rules I17, I19, I20 and I21 of `rules.rs`: the messages that a process has to ignore, the data
-//! that it may keep, the reasons for which it may exit, and the cluster that it may form.
+//! Rules I17, I19, I20 and I21 of `rules.rs`: the messages that a process has to ignore, how much
+//! data it is allowed to keep, the valid reasons for an exit, and which cluster it is allowed to
+//! form.
 
 use std::collections::VecDeque;
 
@@ -20,13 +21,14 @@ use crate::rules::{CheckResult, Rule, ensure};
 pub struct ReplicaState {
     raft: RaftState,
     leader: Option<NodeId>,
-    /// When a follower last heard from its leader. A stale message must not change it, because that
-    /// would delay the next election.
+    /// When a follower last heard from its leader. A stale message must not change this time,
+    /// because that would delay the next election.
     contact: Option<Time>,
     /// On a leader: the state of each follower.
     peers: Vec<Peer>,
     /// How many proposals and reads are not answered yet.
     pending: (usize, usize),
+    /// How many messages the replica has dropped.
     dropped: u64,
 }
 
@@ -75,7 +77,8 @@ pub enum IgnoredBecause {
     LateVote,
 }
 
-/// I17: this message changed nothing. A message with a wrong term is also counted as dropped.
+/// I17: this message changed nothing. For a message with a wrong term, the count of dropped
+/// messages must rise by one.
 pub fn check_ignored(
     machine: Machine,
     (message, because): (&str, IgnoredBecause),
@@ -104,7 +107,7 @@ pub fn check_known_term(machine: Machine, term: Term, highest: Term) -> CheckRes
 }
 
 /// The data that a disk has to keep: its two newest snapshots, and the log after the older of them.
-/// This limits the size of its files (I19).
+/// The limits on the size of its files (I19) are computed from this.
 #[derive(Clone, Debug, Default)]
 pub struct RetainedData {
     /// How many bytes were ever written to the log.
@@ -113,7 +116,7 @@ pub struct RetainedData {
     /// after a kept write is kept too.
     writes: VecDeque<RetainedWrite>,
     /// The three newest durable snapshots, newest first. Recovery may need the first two. The third
-    /// is not needed, but its files may not have been removed yet.
+    /// is not needed, but its files might still exist.
     snapshots: [Index; 3],
     /// The size of the largest snapshot.
     snapshot_bytes_max: u64,
@@ -141,8 +144,8 @@ impl RetainedData {
         self.log_bytes_written += (entries + page).next_multiple_of(page);
     }
 
-    /// Notes that a snapshot of this size was written or received. It may still turn out to be
-    /// invalid.
+    /// Notes that a snapshot of this size was written or received. The snapshot might still turn
+    /// out to be invalid.
     pub fn add_snapshot_file(&mut self, body_bytes: u64) {
         self.snapshot_bytes_max = self.snapshot_bytes_max.max(body_bytes);
     }
@@ -202,7 +205,7 @@ pub struct InjectedFaults {
     /// The disk of the process was damaged, or swapped for another one.
     pub damaged: bool,
     /// The disk has failed or was full.
-    pub disk_fails: bool,
+    pub disk_has_failed: bool,
     /// A file of the process was replaced by a wrong one.
     pub wrong_file: bool,
 }
@@ -211,7 +214,7 @@ pub struct InjectedFaults {
 pub fn check_exit(machine: Machine, exit: &Exit, injected: InjectedFaults) -> CheckResult {
     let is_allowed = match exit {
         Exit::Stopped | Exit::Locked => true,
-        Exit::Storage(_) | Exit::Restore(_) => injected.damaged || injected.disk_fails,
+        Exit::Storage(_) | Exit::Restore(_) => injected.damaged || injected.disk_has_failed,
         Exit::Damage(_) | Exit::Foreign(_) => injected.damaged || injected.wrong_file,
         Exit::NewerFormat(_) => injected.wrong_file,
     };
@@ -316,12 +319,12 @@ mod tests {
         let settings =
             Settings { retained_bytes_min: 0, uncommitted_bytes_max: 0, ..Settings::default() };
         let mut retained = RetainedData::default();
-        let (nothing, files) =
+        let (limit_when_empty, disk_limit_when_empty) =
             (retained.log_bytes_max(&settings), retained.disk_bytes_max(&settings));
         retained.add_write(&write(5, 1 << 20));
         let one = retained.log_bytes_max(&settings);
         assert!((1 << 20..2 << 20).contains(&one), "the write has to be retained: {one}");
-        assert!(files + (1 << 20) < retained.disk_bytes_max(&settings));
+        assert!(disk_limit_when_empty + (1 << 20) < retained.disk_bytes_max(&settings));
         // The newest snapshot covers the write, but a start may need the previous snapshot and the
         // log that follows it.
         retained.add_snapshot(Index(5));
@@ -339,7 +342,7 @@ mod tests {
         retained.add_snapshot(Index(7));
         assert!((2 << 20..3 << 20).contains(&retained.log_bytes_max(&settings)), "two writes stay");
         (9..12).for_each(|at| retained.add_snapshot(Index(at)));
-        assert_eq!(retained.log_bytes_max(&settings), nothing, "all are covered");
+        assert_eq!(retained.log_bytes_max(&settings), limit_when_empty, "all are covered");
     }
 
     #[test]
@@ -347,7 +350,7 @@ mod tests {
         let text = || "why".to_owned();
         let none = InjectedFaults::default();
         let damaged = InjectedFaults { damaged: true, ..none };
-        let failing = InjectedFaults { disk_fails: true, ..none };
+        let failing = InjectedFaults { disk_has_failed: true, ..none };
         let wrong_file = InjectedFaults { wrong_file: true, ..none };
         for (exit, injected) in [
             (Exit::Stopped, none),

@@ -53,8 +53,9 @@ pub fn check(now: &RaftState) -> CheckResult {
 pub fn check_change(node: NodeId, before: &RaftState, now: &RaftState) -> CheckResult {
     check_hard_state(node, before.hard_state, now.hard_state)?;
     let indexes = |it: &RaftState| [it.start, it.snapshot, it.applied, it.committed];
-    let never_back = indexes(before).iter().zip(indexes(now)).all(|(before, now)| *before <= now);
-    ensure(never_back, Rule::I7, || {
+    let none_went_back =
+        indexes(before).iter().zip(indexes(now)).all(|(before, now)| *before <= now);
+    ensure(none_went_back, Rule::I7, || {
         format!("a log index of {node} went back from {before:?} to {now:?}")
     })
 }
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
     use raft_core::types::Term;
 
-    fn good() -> RaftState {
+    fn valid_state() -> RaftState {
         RaftState {
             hard_state: HardState { term: Term(3), vote: Some(NodeId(1)) },
             role: RoleName::Follower,
@@ -92,14 +93,14 @@ mod tests {
     fn i8_log_indexes_keep_their_order() {
         // A node may apply an entry before its own disk has synced it, if a quorum of other nodes
         // has.
-        assert!(check(&good()).is_ok());
+        assert!(check(&valid_state()).is_ok());
         let bad = [
-            RaftState { start: Index(5), ..good() },
-            RaftState { snapshot: Index(7), durable: Index(7), ..good() },
-            RaftState { applied: Index(9), ..good() },
-            RaftState { committed: Index(10), ..good() },
-            RaftState { durable: Index(3), ..good() },
-            RaftState { durable: Index(10), ..good() },
+            RaftState { start: Index(5), ..valid_state() },
+            RaftState { snapshot: Index(7), durable: Index(7), ..valid_state() },
+            RaftState { applied: Index(9), ..valid_state() },
+            RaftState { committed: Index(10), ..valid_state() },
+            RaftState { durable: Index(3), ..valid_state() },
+            RaftState { durable: Index(10), ..valid_state() },
         ];
         for bad in bad {
             assert_eq!(check(&bad).expect_err("out of order").rule, Rule::I8, "{bad:?}");
@@ -107,18 +108,18 @@ mod tests {
     }
 
     #[test]
-    fn i7_nothing_goes_back() {
+    fn i7_term_vote_and_log_indexes_never_go_back() {
         let vote = |term, vote: Option<u64>| HardState { term: Term(term), vote: vote.map(NodeId) };
-        let change = |now: RaftState| check_change(NodeId(1), &good(), &now);
-        assert!(change(RaftState { hard_state: vote(4, None), ..good() }).is_ok());
-        assert!(change(RaftState { committed: Index(9), ..good() }).is_ok());
+        let change = |now: RaftState| check_change(NodeId(1), &valid_state(), &now);
+        assert!(change(RaftState { hard_state: vote(4, None), ..valid_state() }).is_ok());
+        assert!(change(RaftState { committed: Index(9), ..valid_state() }).is_ok());
         let bad = [
-            RaftState { hard_state: vote(2, Some(1)), ..good() },
-            RaftState { hard_state: vote(3, Some(2)), ..good() },
-            RaftState { hard_state: vote(3, None), ..good() },
-            RaftState { committed: Index(7), ..good() },
-            RaftState { applied: Index(5), ..good() },
-            RaftState { snapshot: Index(3), ..good() },
+            RaftState { hard_state: vote(2, Some(1)), ..valid_state() },
+            RaftState { hard_state: vote(3, Some(2)), ..valid_state() },
+            RaftState { hard_state: vote(3, None), ..valid_state() },
+            RaftState { committed: Index(7), ..valid_state() },
+            RaftState { applied: Index(5), ..valid_state() },
+            RaftState { snapshot: Index(3), ..valid_state() },
         ];
         for bad in bad {
             assert_eq!(change(bad).expect_err("went back").rule, Rule::I7, "{bad:?}");

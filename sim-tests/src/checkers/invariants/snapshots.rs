@@ -11,12 +11,13 @@ use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 use crate::plan::{Machine, Settings};
 use crate::rules::{CheckResult, Rule, ensure};
 
-/// A transfer may resend this many chunks without a pause, plus a quarter of all chunks sent.
-/// Broken connections and restarts of the follower cause some resends.
+/// A *repeat* is a chunk that is resent without waiting for a timeout. The allowed number of
+/// repeats is this constant plus a quarter of all chunks sent. Broken connections and restarts of
+/// the follower cause some resends.
 const REPEATS_MAX: u64 = 4;
 
-/// The maximum size of an entry in a simulation run. Logs are cut between entries, so a leader may
-/// keep this much less than its limit.
+/// The maximum size of an entry in a simulation run. Logs are cut between entries, so the log that
+/// a leader keeps can be this much smaller than `retained_bytes_max`.
 const ENTRY_BYTES_MAX: u64 = 32 << 10;
 
 /// A snapshot that a leader sends to a follower.
@@ -60,11 +61,11 @@ impl Transfer {
     }
 }
 
-/// Checks a leader that has just compacted its log; `start` is the previous start of the log.
-/// Unless the leader has reached its limit (`retained_bytes_max`), it must keep the entries that
-/// each reachable follower needs next. These are the entries after the snapshot that is being sent
-/// to the follower, or else after the last entry that the follower has acknowledged.
-pub fn check_kept_log(
+/// Checks a leader that has just compacted its log; `start` is where the log began before the
+/// compaction. Unless the leader has reached its limit (`retained_bytes_max`), it must keep the
+/// entries that each reachable follower needs next. These are the entries after the snapshot that
+/// is being sent to the follower, or else after the last entry that the follower has acknowledged.
+pub fn check_needed_entries_kept(
     machine: Machine,
     raft: &Raft,
     start: Index,
@@ -72,24 +73,30 @@ pub fn check_kept_log(
     settings: &Settings,
 ) -> CheckResult {
     let log = raft.log();
-    let kept = log.size_between(log.start().index, log.snapshot().position.index);
-    if settings.retained_bytes_max <= kept + ENTRY_BYTES_MAX {
+    let kept_bytes = log.size_between(log.start().index, log.snapshot().position.index);
+    if settings.retained_bytes_max <= kept_bytes + ENTRY_BYTES_MAX {
         return Ok(());
     }
     let peers = raft.status().peers;
     // If the leader is the only voter, `raft.contact()` is the present time.
-    let newest = peers.iter().map(|peer| peer.contact).chain([raft.contact()]).flatten().max();
+    let newest_contact =
+        peers.iter().map(|peer| peer.contact).chain([raft.contact()]).flatten().max();
     for peer in &peers {
         let timeout = settings.election_timeout_min / 2;
-        let reachable = peer.contact.zip(newest).is_some_and(|(at, newest)| newest < at + timeout);
-        let needed = match (peer.state, transfers.get(&peer.id)) {
+        let is_reachable = peer
+            .contact
+            .zip(newest_contact)
+            .is_some_and(|(at, newest_contact)| newest_contact < at + timeout);
+        let needs_entries_after = match (peer.state, transfers.get(&peer.id)) {
             ("snapshot", Some(transfer)) => transfer.position.index,
             _ => peer.matched,
         };
-        let is_lost = reachable && start <= needed && needed < log.start().index;
+        let is_lost =
+            is_reachable && start <= needs_entries_after && needs_entries_after < log.start().index;
         ensure(!is_lost, Rule::I22, || {
             format!(
-                "{machine} removed entries after {needed}, which {} needs, and kept {kept} bytes",
+                "{machine} removed entries after {needs_entries_after}, which {} needs, and kept \
+                 {kept_bytes} bytes",
                 peer.id
             )
         })?;
@@ -125,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn i22_a_piece_is_sent_again_only_after_a_pause() {
+    fn i22_a_chunk_is_sent_again_only_after_a_pause() {
         let once = || 0..100;
         let twice = || once().flat_map(|offset| [offset, offset]);
         assert!(send(1, once()).is_ok());

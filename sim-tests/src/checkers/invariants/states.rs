@@ -26,7 +26,8 @@ pub struct States<A: App> {
     /// Digests of all commands, by index; 0 where there is no command.
     command_digests: Vec<u64>,
     /// `replies_digests[s][n]` is the digest of all replies of a node that restored the snapshot at
-    /// index `s` and then applied the log up to index `s + n`. 0 stands for an unknown digest.
+    /// index `s` and then applied the log up to index `s + n`. The value 0 stands for an unknown
+    /// digest.
     replies_digests: BTreeMap<Index, Vec<u64>>,
     machines: PerMachine<AppliedRange>,
 }
@@ -82,8 +83,8 @@ impl<A: App> States<A> {
         if digests.len() <= distance {
             digests.resize(distance + 1, 0);
         }
-        let known = digests[distance];
-        ensure(known == 0 || known == replies_digest, Rule::I5, || {
+        let known_digest = digests[distance];
+        ensure(known_digest == 0 || known_digest == replies_digest, Rule::I5, || {
             format!("{machine} gave a different reply than other nodes at {at} or before")
         })?;
         digests[distance] = replies_digest;
@@ -123,7 +124,8 @@ impl<A: App> States<A> {
         })
     }
 
-    /// Whether `digest` agrees with the earlier digests at this index. Records it for later ones.
+    /// Whether `digest` agrees with the earlier digests at this index. If there is none yet,
+    /// records `digest`.
     fn check_and_record_both(&mut self, index: Index, digest: StateDigest) -> bool {
         check_and_record(&mut self.partial_digests, index, digest.partial)
             && digest.whole.is_none_or(|it| check_and_record(&mut self.whole_digests, index, it))
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn i13_the_reference_agrees() {
+    fn i13_nodes_agree_with_the_reference_state_machine() {
         let mut states = States::<Kv>::default();
         assert!(states.on_applied(ONE, at(2), &command("a"), 7, None).is_ok());
         // A different command at 2, and a command at 1, where the first node had none.
@@ -226,13 +228,13 @@ mod tests {
         assert!(states.check_digest(Index(9), partial(5)).is_ok());
         assert!(states.on_restored(TWO, at(9), partial(5)).is_ok());
         assert!(states.on_applied(TWO, at(10), &command("a"), 1, None).is_ok());
-        // Entries that the snapshot covers may not be applied again.
+        // Entries that the snapshot covers must not be applied again.
         assert_eq!(broken_rule(states.on_applied(TWO, at(8), &command("a"), 1, None)), Rule::I5);
         assert_eq!(broken_rule(states.on_restored(TWO, at(9), partial(6))), Rule::I14);
     }
 
     #[test]
-    fn i14_covers_what_the_partial_digest_leaves_out() {
+    fn i14_a_restored_state_must_also_match_the_whole_digest() {
         let mut states = States::<Kv>::default();
         assert!(states.check_digest(Index(9), partial(5)).is_ok());
         assert!(states.on_snapshot_written(ONE, at(9), 7).is_ok());

@@ -1,5 +1,5 @@
-//! Compares the contents of some slots in two stores, as clients see them. This does not use the
-//! digest with which the store itself checks a move.
+//! Compares the contents of some slots (groups of keys) in two stores, as clients see them. This
+//! does not use the digest with which the store itself checks a move.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::rules::{CheckResult, Rule, ensure};
 pub(super) struct Contents {
     /// Each key with its record, and with the id and the time to live of its lease.
     keys: BTreeMap<Bytes, (Record, Option<(u64, u64)>)>,
-    /// The leases that were granted for keys of the slots.
+    /// The leases that were granted for keys of the slots, by lease id.
     pub leases: BTreeMap<u64, LeaseInfo>,
 }
 
@@ -46,14 +46,14 @@ impl Contents {
     /// Checks that `arrived`, the contents at the destination, equals these contents of the source.
     pub fn check_arrival(&self, arrived: &Contents) -> CheckResult {
         for key in self.keys.keys().chain(arrived.keys.keys()) {
-            let (left, arrived) = (self.keys.get(key), arrived.keys.get(key));
-            ensure(left == arrived, Rule::I18, || {
-                format!("key {key:?} was frozen as {left:?}, but has arrived as {arrived:?}")
+            let (at_source, arrived) = (self.keys.get(key), arrived.keys.get(key));
+            ensure(at_source == arrived, Rule::I18, || {
+                format!("key {key:?} was frozen as {at_source:?}, but has arrived as {arrived:?}")
             })?;
         }
-        let (left, arrived) = (&self.leases, &arrived.leases);
-        ensure(left == arrived, Rule::I18, || {
-            format!("the leases {left:?} were frozen, but {arrived:?} have arrived")
+        let (at_source, arrived) = (&self.leases, &arrived.leases);
+        ensure(at_source == arrived, Rule::I18, || {
+            format!("the leases {at_source:?} were frozen, but {arrived:?} have arrived")
         })
     }
 }

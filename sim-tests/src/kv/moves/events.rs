@@ -1,5 +1,6 @@
 //! Finds out which steps of slot moves a log entry caused, by comparing a store before and after
-//! the entry. Whether these steps were allowed is checked elsewhere.
+//! the entry. A *move* transfers slots (groups of keys) from a source cluster to a destination
+//! cluster. `ledger.rs` checks whether the steps were allowed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,20 +18,25 @@ pub enum MoveEvent {
     MapSet(Arc<ShardMap>),
     // At the source.
     ExportBegun(MoveId, Vec<Slot>),
+    /// The source has stopped accepting writes to the slots.
     Frozen(MoveId),
+    /// The source has given up the slots for good.
     Released(MoveId),
     Cancelled(MoveId, CancelReason),
     // At the destination.
     ImportBegun(MoveId, Vec<Slot>),
+    /// The destination has stored a piece of the data, but does not serve it yet.
     Staged(MoveId, StagedPiece),
+    /// The destination has all data, and waits for the release.
     Ready(MoveId),
+    /// The destination has begun to serve the slots.
     Activated(MoveId),
     /// The `ImportProblem` is `None` if a new shard map ended the import.
     Discarded(MoveId, Option<ImportProblem>),
 }
 
-/// What the checkers need to know about a *piece*: one batch of the data that a move copies. They
-/// do not use the values in it.
+/// What the checkers need to know about a *piece*: one batch of the data that a move copies. The
+/// checkers do not need the values of its keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StagedPiece {
     pub from: Cursor,

@@ -1,9 +1,10 @@
-//! Who owns each slot, and how far each move has got, according to the committed entries of all
-//! clusters. The ledger refuses each step that the protocol does not allow (rule I18).
+//! Records which cluster owns each slot (group of keys), and how far each move of slots has got,
+//! according to the committed entries of all clusters. The ledger refuses each step that the
+//! protocol does not allow (rule I18).
 //!
-//! Each slot has exactly one owner here. The owner changes only through a release followed by an
-//! activation. So if each cluster serves the slots that the ledger gives it, no slot has two owners
-//! or is lost.
+//! Each slot has exactly one owner here. The owner changes only when the source has *released*
+//! (given up) the slot and the destination then *activates* (starts serving) it. So if each cluster
+//! serves the slots that the ledger gives it, no slot has two owners or is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ pub(super) struct Ledger {
     moves: BTreeMap<MoveId, Move>,
     maps: BTreeMap<Epoch, Arc<ShardMap>>,
     /// The slot epoch that each cluster had for each slot when it was last checked.
-    known_epochs: BTreeMap<(Cluster, Slot), u32>,
+    last_checked_epochs: BTreeMap<(Cluster, Slot), u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,14 +43,14 @@ struct Move {
     source: SourceState,
     was_frozen: bool,
     destination: DestinationState,
-    /// Where the next piece has to begin.
+    /// Where the next piece (batch of copied data) has to begin.
     next: Cursor,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SourceState {
     #[default]
-    Unaware,
+    NotBegun,
     Exporting,
     Frozen,
     Released,
@@ -59,7 +60,7 @@ enum SourceState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum DestinationState {
     #[default]
-    Unaware,
+    NotBegun,
     Importing,
     Ready,
     Ended,
@@ -73,8 +74,8 @@ impl Ledger {
             SlotRecord { owner, epoch: 1, state: SlotState::Serving }
         };
         let slots = map.slots().all().map(record).collect();
-        let (moves, maps, known_epochs) = Default::default();
-        Ledger { slots, moves, maps, known_epochs }
+        let (moves, maps, last_checked_epochs) = Default::default();
+        Ledger { slots, moves, maps, last_checked_epochs }
     }
 
     /// The slots that the source of a move exports.
@@ -114,12 +115,13 @@ impl Ledger {
         match event {
             MoveEvent::MapSet(_) => unreachable!("a map belongs to no move"),
             MoveEvent::ExportBegun(_, slots) => {
-                require(source == SourceState::Unaware, "the export begins again")?;
+                require(source == SourceState::NotBegun, "the export begins again")?;
                 for slot in slots {
                     let record = &mut self.slots[usize::from(slot.0)];
-                    let is_free = record.owner == cluster && record.state == SlotState::Serving;
+                    let can_be_exported =
+                        record.owner == cluster && record.state == SlotState::Serving;
                     require(
-                        is_free,
+                        can_be_exported,
                         "an exported slot is not owned by the source, or already moving",
                     )?;
                     record.state = SlotState::Exporting;
@@ -149,7 +151,7 @@ impl Ledger {
                 it.source = SourceState::Cancelled;
             }
             MoveEvent::ImportBegun(..) => {
-                require(destination == DestinationState::Unaware, "the move id is reused")?;
+                require(destination == DestinationState::NotBegun, "the move id is reused")?;
                 it.destination = DestinationState::Importing;
             }
             MoveEvent::Staged(_, piece) => {
@@ -210,7 +212,7 @@ impl Ledger {
         ensure(is_correct, Rule::I18, || {
             format!("slot {slot} is {state:?} in {cluster} at slot epoch {epoch}, but {record:?}")
         })?;
-        let before = self.known_epochs.insert((cluster, slot), epoch).unwrap_or(0);
+        let before = self.last_checked_epochs.insert((cluster, slot), epoch).unwrap_or(0);
         ensure(before <= epoch, Rule::I18, || {
             format!("the epoch of slot {slot} goes back from {before} to {epoch} in {cluster}")
         })
@@ -236,8 +238,9 @@ mod tests {
     const FROM: Cluster = Cluster(0);
     const TO: Cluster = Cluster(1);
 
-    /// A slot of the first cluster, and the ledger after these steps of its move to the second.
-    fn after(steps: &str) -> Result<(Slot, Ledger), String> {
+    /// Moves a slot from the first cluster to the second with these steps. Returns the slot and the
+    /// ledger, or the first step that the ledger refuses.
+    fn ledger_after(steps: &str) -> Result<(Slot, Ledger), String> {
         let map = shard_map(&Plan { clusters: 2, ..Plan::default() });
         let mut ledger = Ledger::new(&map);
         let slot = map.slots().all().find(|slot| ledger.access(FROM, *slot).0).unwrap();
@@ -276,13 +279,13 @@ mod tests {
             ("import export freeze ready release cancel", Some("cancel")),
             ("import export freeze ready release discard", Some("discard")),
         ] {
-            assert_eq!(after(steps).err().as_deref(), refused, "{steps}");
+            assert_eq!(ledger_after(steps).err().as_deref(), refused, "{steps}");
         }
     }
 
     #[test]
     fn i18_a_slot_has_one_owner_and_its_epoch_never_goes_back() {
-        let (slot, mut ledger) = after("import export freeze ready release").unwrap();
+        let (slot, mut ledger) = ledger_after("import export freeze ready release").unwrap();
         let mut allows = |cluster, state, epoch| ledger.check_slot(cluster, slot, (state, epoch));
         assert!(allows(FROM, SlotState::Serving, 1).is_err());
         assert!(allows(FROM, SlotState::Dropping, 2).is_err());
@@ -290,7 +293,8 @@ mod tests {
         assert!(allows(FROM, SlotState::Released, 2).is_ok());
         assert!(allows(FROM, SlotState::Released, 1).is_err());
 
-        let (slot, mut ledger) = after("import export freeze ready release activate").unwrap();
+        let (slot, mut ledger) =
+            ledger_after("import export freeze ready release activate").unwrap();
         let mut allows = |cluster, state, epoch| ledger.check_slot(cluster, slot, (state, epoch));
         assert!(allows(TO, SlotState::Elsewhere, 2).is_err());
         assert!(allows(TO, SlotState::Serving, 1).is_err());

@@ -1,16 +1,16 @@
-//! Checks rule I18 while slots move between clusters.
+//! Checks rule I18 (see `rules.rs`) while slots (groups of keys) move between clusters.
 //!
 //! For each cluster, the checker has a store that applies each entry as soon as the first node has
 //! applied it. So these stores have the newest committed states. After each entry:
 //!
-//! - `events` finds the steps of slot moves that the entry caused. `ledger` checks that they are
-//!   allowed, and that the cluster serves exactly the slots that it owns.
+//! - `events` finds the steps of slot moves that the entry caused. `ledger` checks that these steps
+//!   are allowed, and that the cluster serves exactly the slots that it owns.
 //! - When a destination activates slots, `contents` compares their keys and leases with what the
 //!   source had when it froze them. Each write with a retry key is retried on the source and on the
 //!   destination, and has to get the same answer from both.
 //! - `speed` checks the speed limit.
-//! - A write may be carried out only if its slots accept writes. It may be refused or made to wait
-//!   only if they do not.
+//! - A cluster must carry out a write only if the write's slots accept writes. It must refuse or
+//!   delay the write only if they do not.
 //!
 //! `sharding::check_moves_ended` checks that all moves end once the faults are over.
 
@@ -45,16 +45,17 @@ use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
 
 pub(super) struct MoveChecker {
-    /// The first map. All maps of a run have the same slots.
+    /// The first shard map of the run. All maps of a run have the same slots.
     map: ShardMap,
     ledger: Ledger,
     clusters: Vec<ClusterState>,
     /// The moves whose slots are frozen or released.
     frozen: BTreeMap<MoveId, FrozenSlots>,
     /// The writes with a retry key that were carried out, by that key.
-    kept_writes: BTreeMap<Bytes, KeptWrite>,
+    retryable_writes: BTreeMap<Bytes, RetryableWrite>,
     /// The minimum time for which a store keeps the answers to these writes, even on a fast clock.
-    kept_for: Duration,
+    retention_min: Duration,
+    /// The coverage marks (rare situations that some run must reach) that this checker has seen.
     pub marks: Marks,
 }
 
@@ -64,7 +65,7 @@ struct ClusterState {
     speed: Speed,
     /// By lease id: the slot of each lease that the cluster has ever had.
     lease_slots: BTreeMap<u64, Slot>,
-    /// The parts of the log in which requests may have had to wait.
+    /// The ranges of log entries during which a move may have made requests wait.
     holds: Vec<Hold>,
     /// The term of the entry that began the last import.
     import_term: Term,
@@ -86,7 +87,8 @@ struct FrozenSlots {
     is_released: bool,
 }
 
-struct KeptWrite {
+/// A write whose answer the store keeps for retries.
+struct RetryableWrite {
     command: Bytes,
     /// The slot of its first key.
     slot: Slot,
@@ -102,8 +104,8 @@ impl MoveChecker {
             map,
             clusters: plan.clusters().map(|_| ClusterState::default()).collect(),
             frozen: BTreeMap::new(),
-            kept_writes: BTreeMap::new(),
-            kept_for: answers_kept_for(plan) * 9 / 10,
+            retryable_writes: BTreeMap::new(),
+            retention_min: answers_kept_for(plan) * 9 / 10,
             marks: Marks::default(),
         }
     }
@@ -113,7 +115,7 @@ impl MoveChecker {
         let entry = history.log().last().expect("an entry was just added").clone();
         let (cluster, now) = (entry.at.cluster, entry.applied.time);
         let at = LogPosition::new(entry.at.index, entry.term);
-        // Checker A reports a command that cannot be decoded.
+        // `white_box.rs` reports a command that cannot be decoded.
         let Ok(command) = LogCommand::decode(&entry.command) else { return Ok(()) };
         let store = &mut self.clusters[usize::from(cluster.0)].store;
         if !matches!(command, LogCommand::SetMap(_) | LogCommand::Move(_)) {
@@ -126,17 +128,17 @@ impl MoveChecker {
             if let (Reply::Granted { id, .. }, true) = (&reply, has_more_leases) {
                 self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
             }
-            if let LogCommand::Once { retry_key, .. } = &command {
-                if let Some(write) = self.kept_writes.get(retry_key) {
+            if let LogCommand::WithRetryKey { retry_key, .. } = &command {
+                if let Some(write) = self.retryable_writes.get(retry_key) {
                     if write.cluster != cluster && is_kept_for_retries(&reply) {
                         self.marks.hit(Mark::MovedAnswerFound);
                     }
-                    // Checker A checks that the write is not carried out again.
+                    // `white_box.rs` checks that the write is not carried out again.
                     return Ok(());
                 }
                 if is_kept_for_retries(&reply) {
-                    let write = KeptWrite { command: entry.command, slot, cluster, at: now };
-                    self.kept_writes.insert(retry_key.clone(), write);
+                    let write = RetryableWrite { command: entry.command, slot, cluster, at: now };
+                    self.retryable_writes.insert(retry_key.clone(), write);
                     history.note_carried_out(retry_key, cluster);
                 }
             }
@@ -196,8 +198,8 @@ impl MoveChecker {
         })
     }
 
-    /// Checks a client's command. It may be carried out only if all its slots accept writes in this
-    /// cluster. It may be refused with `WrongCluster` only if one of them does not.
+    /// Checks a client's command. Carrying it out is allowed only if all its slots accept writes in
+    /// this cluster. Refusing it with `WrongCluster` is allowed only if one of them does not.
     fn check_write(
         &mut self,
         cluster: Cluster,
@@ -216,12 +218,12 @@ impl MoveChecker {
         if !is_accepted {
             self.marks.hit(Mark::WriteOvertakenByMove);
         }
-        // A command may also be refused because its lease is frozen, even if its keys are not.
+        // A refusal is also allowed if the command's lease is frozen, even if its keys are not.
         let is_frozen = |(id, it): (&MoveId, &FrozenSlots)| {
             cluster_of(&id.from) == cluster && !it.is_released && !it.contents.leases.is_empty()
         };
-        let may_wait = uses_lease(command) && self.frozen.iter().any(is_frozen);
-        ensure(!is_accepted || may_wait || keys.contains(&None), Rule::I18, || {
+        let is_lease_frozen = uses_lease(command) && self.frozen.iter().any(is_frozen);
+        ensure(!is_accepted || is_lease_frozen || keys.contains(&None), Rule::I18, || {
             format!("{cluster} refuses {command:?}, but its slots are not moving: {reply:?}")
         })
     }
@@ -312,16 +314,20 @@ impl MoveChecker {
 
         let mut store = destination.store.view();
         let is_retryable =
-            |it: &&KeptWrite| now < it.at + self.kept_for && slots.contains(&it.slot);
-        for KeptWrite { command, .. } in self.kept_writes.values().filter(is_retryable) {
-            let (left, arrived) = (source.store.apply(command), store.apply(command));
-            ensure(is_kept_for_retries(&left) && left == arrived, Rule::I18, || {
-                let command = LogCommand::decode(command);
-                format!(
-                    "{id}: a retry of {command:?} gets {left:?} at the frozen source, and \
-                     {arrived:?} at the destination"
-                )
-            })?;
+            |it: &&RetryableWrite| now < it.at + self.retention_min && slots.contains(&it.slot);
+        for RetryableWrite { command, .. } in self.retryable_writes.values().filter(is_retryable) {
+            let (at_source, at_destination) = (source.store.apply(command), store.apply(command));
+            ensure(
+                is_kept_for_retries(&at_source) && at_source == at_destination,
+                Rule::I18,
+                || {
+                    let command = LogCommand::decode(command);
+                    format!(
+                        "{id}: a retry of {command:?} gets {at_source:?} at the frozen source, and \
+                     {at_destination:?} at the destination"
+                    )
+                },
+            )?;
         }
         Ok(())
     }
@@ -363,10 +369,11 @@ impl MoveChecker {
                 hit(Mark::ReadyImportDiscarded, self.ledger.is_ready(id))
             }
             MoveEvent::Activated(id) => {
-                let was_ours = |slot: &Slot| self.map.owner(*slot).is_some_and(|it| it.id == id.to);
+                let was_first_owner =
+                    |slot: &Slot| self.map.owner(*slot).is_some_and(|it| it.id == id.to);
                 let import_term = self.clusters[usize::from(cluster.0)].import_term;
                 hit(Mark::SlotsMoved, true);
-                hit(Mark::SlotMovedBack, self.ledger.slots_of(id).iter().any(was_ours));
+                hit(Mark::SlotMovedBack, self.ledger.slots_of(id).iter().any(was_first_owner));
                 hit(Mark::MoveOutlivedLeader, import_term != term);
             }
             _ => {}
@@ -384,7 +391,7 @@ impl ClusterState {
 /// Whether a command changes a lease that it names by its id.
 fn uses_lease(command: &LogCommand) -> bool {
     match command {
-        LogCommand::Once { command, .. } => uses_lease(command),
+        LogCommand::WithRetryKey { command, .. } => uses_lease(command),
         LogCommand::Transaction(Command { then, .. }, _) => then
             .iter()
             .any(|it| matches!(it, Operation::Expire { expiry: Expiry::WithLease { .. }, .. })),

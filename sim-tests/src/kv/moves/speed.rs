@@ -1,8 +1,8 @@
 //! Checks that a destination obeys the speed limit of the shard map (rule I18).
 //!
 //! A move copies its data in pieces. This checker sees only when each piece is applied, not when it
-//! was fetched. A leader fetches a piece only after the previous piece was applied. This gives a
-//! lower bound for the time of each fetch.
+//! was fetched. A leader fetches a piece only after the previous piece was applied. So the apply
+//! time of one piece is a lower bound for the fetch time of the next.
 
 use std::time::Duration;
 
@@ -45,9 +45,9 @@ impl Speed {
         ensure(piece.from.is_past_first_pass() || !self.must_wait(now), Rule::I18, || {
             format!("a limit of {} bytes/s allows no piece before {}", self.limit, self.allowed_at)
         })?;
-        // A clock may run 10 % fast.
-        let takes = Duration::from_micros(piece.bytes as u64 * 900_000 / self.limit);
-        self.allowed_at = self.allowed_at.max(fetched_after) + takes;
+        // Require only 90 % of the time (900,000 us per second), because a clock may run 10 % fast.
+        let transfer_time = Duration::from_micros(piece.bytes as u64 * 900_000 / self.limit);
+        self.allowed_at = self.allowed_at.max(fetched_after) + transfer_time;
         Ok(())
     }
 }
@@ -58,6 +58,7 @@ mod tests {
 
     #[test]
     fn i18_pieces_keep_the_speed_limit() {
+        // Each piece is given as its term and the millisecond at which it is applied.
         let are_allowed = |pieces: &[(u64, u64)]| {
             let mut speed = Speed::default();
             speed.set_limit(100);

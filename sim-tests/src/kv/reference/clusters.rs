@@ -1,8 +1,10 @@
-//! The reference stores of all clusters, and what passes between them when slots move.
+//! The reference stores (simple models of the real store) of all clusters, and the data that passes
+//! between them when slots move.
 //!
 //! The history says at which entry each step of a move took effect, and rule I18 checks that the
-//! step was allowed. This module models what a step does to keys, leases and revisions. It ignores
-//! the data in the pieces: the destination simply gets what the source had when it froze the slots.
+//! step was allowed. This module models what a step does to keys, leases and revisions. A real move
+//! copies its data in pieces. Here the destination simply gets what the source had when it froze
+//! the slots (stopped accepting writes to them).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,12 +48,12 @@ pub(in crate::kv) enum Effect {
 /// The slots of one cluster.
 pub(super) struct Slots {
     map: Arc<ShardMap>,
-    /// Whether the map has other members.
-    is_shared: bool,
+    /// Whether the shard map contains other clusters.
+    has_other_clusters: bool,
     served: BTreeSet<Slot>,
     frozen: BTreeSet<Slot>,
-    /// The ids of the leases in an import that is ready but not yet activated. No new lease may get
-    /// one of these ids.
+    /// The ids of the leases in an import that is ready but not yet activated. A new lease must not
+    /// get one of these ids.
     pub arriving_leases: BTreeSet<u64>,
 }
 
@@ -63,9 +65,10 @@ struct MovedData {
     leases: Vec<Lease>,
     /// The revision of the source after the release.
     revision: u64,
-    /// For each key that has a TTL of its own: the number of its lease at the destination, and when
-    /// the TTL last restarted. It restarts whenever the destination receives the key.
-    restarted: BTreeMap<Bytes, (u64, Time)>,
+    /// For each key that has a TTL of its own: the internal number (not the client-visible id) of
+    /// its lease at the destination, and when the TTL last restarted. The TTL restarts whenever the
+    /// destination receives the key.
+    ttl_restarts: BTreeMap<Bytes, (u64, Time)>,
 }
 
 impl References {
@@ -85,7 +88,7 @@ impl References {
         entry: &LoggedCommand,
         command: &LogCommand,
     ) -> Result<Effect, Inconsistency> {
-        if let LogCommand::Once { retry_key, command, .. } = command {
+        if let LogCommand::WithRetryKey { retry_key, command, .. } = command {
             if let Some(answer) = self.answers.get(retry_key) {
                 return Ok(Effect::Earlier(answer.clone()));
             }
@@ -95,11 +98,15 @@ impl References {
             }
             return Ok(effect);
         }
-        entry.moves.iter().try_for_each(|event| self.take_step(entry, event))?;
+        entry.moves.iter().try_for_each(|event| self.apply_move_event(entry, event))?;
         Ok(self.of(entry.at.cluster).apply(entry, command)?.map_or(Effect::None, Effect::Now))
     }
 
-    fn take_step(&mut self, entry: &LoggedCommand, event: &MoveEvent) -> Result<(), Inconsistency> {
+    fn apply_move_event(
+        &mut self,
+        entry: &LoggedCommand,
+        event: &MoveEvent,
+    ) -> Result<(), Inconsistency> {
         let (cluster, now) = (entry.at.cluster, entry.applied.time);
         let store = self.clusters.entry(cluster).or_default();
         match event {
@@ -112,12 +119,13 @@ impl References {
                 let moved = self.moves.entry(id.clone()).or_default();
                 for key in &piece.expiring {
                     store.last_lease_number += 1;
-                    moved.restarted.insert(key.clone(), (store.last_lease_number, now));
+                    moved.ttl_restarts.insert(key.clone(), (store.last_lease_number, now));
                 }
             }
             MoveEvent::Frozen(id) => store.freeze(self.moves.entry(id.clone()).or_default())?,
             MoveEvent::Cancelled(id, _) => {
-                // Keep the leases in `MovedData`: the destination may still become ready with them.
+                // Keep the leases in `MovedData`: the destination might not know of the
+                // cancellation yet, and its `Ready` step needs their ids.
                 let slots = std::mem::take(&mut self.moves.entry(id.clone()).or_default().slots);
                 store.slots_mut().frozen.retain(|slot| !slots.contains(slot));
             }
@@ -142,24 +150,24 @@ impl Reference {
         self.slots.as_ref().is_none_or(|it| it.served.contains(&it.map.slot(key)))
     }
 
-    /// Whether the cluster serves all keys of a command. If `writes` is set, the keys must also not
-    /// be frozen.
-    pub(super) fn accepts(&self, command: &LogCommand, writes: bool) -> bool {
+    /// Whether the cluster serves all keys of a command. If `is_write` is set, the keys must also
+    /// not be frozen.
+    pub(super) fn accepts(&self, command: &LogCommand, is_write: bool) -> bool {
         let Some(slots) = &self.slots else { return true };
         routing_keys(command).iter().all(|key| match key {
-            Some(key) => self.serves(key) && !(writes && self.is_frozen(key)),
-            // `None` is a range that may span several slots. The workload never sends such a range
-            // on its own, so the command is accepted only if the map has no other cluster.
-            None => !slots.is_shared,
+            Some(key) => self.serves(key) && !(is_write && self.is_frozen(key)),
+            // `None` is a range that may span several slots. A command with such a range is
+            // accepted only if the map has no other cluster.
+            None => !slots.has_other_clusters,
         })
     }
 
-    /// Whether a lease must not change, because its slot is frozen.
+    /// Whether the lease with this internal number must not change, because its slot is frozen.
     pub(super) fn is_lease_frozen(&self, number: u64) -> bool {
         self.leases.get(&number).is_some_and(|lease| self.is_frozen(&lease.routing_key))
     }
 
-    /// The sum of the hashes of the served slots, which a list reports.
+    /// The sum of the hashes of the served slots. The answer to a list request contains this sum.
     pub(super) fn slots_digest(&self) -> u64 {
         let served = self.slots.iter().flat_map(|slots| &slots.served);
         served.map(|slot| slot_hash(*slot)).fold(0, u64::wrapping_add)
@@ -179,26 +187,27 @@ impl Reference {
         let is_ours = |slot: &Slot| map.owner(*slot).is_some_and(|owner| owner.id == me);
         let slots = self.slots.get_or_insert_with(|| Slots {
             map: Arc::clone(map),
-            is_shared: true,
+            has_other_clusters: true,
             served: map.slots().all().filter(is_ours).collect(),
             frozen: BTreeSet::new(),
             arriving_leases: BTreeSet::new(),
         });
-        slots.is_shared = map.members().iter().any(|member| member.id != me);
+        slots.has_other_clusters = map.members().iter().any(|member| member.id != me);
     }
 
     fn freeze(&mut self, moved: &mut MovedData) -> Result<(), Inconsistency> {
         self.slots_mut().frozen.extend(&moved.slots);
         let map = Arc::clone(&self.slots_mut().map);
-        let moves = |key: &Bytes| moved.slots.contains(&map.slot(key));
+        let is_moving = |key: &Bytes| moved.slots.contains(&map.slot(key));
         let is_divided =
-            |it: &&Lease| it.keys.iter().any(|key| moves(key) != moves(&it.routing_key));
+            |it: &&Lease| it.keys.iter().any(|key| is_moving(key) != is_moving(&it.routing_key));
         if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_divided) {
             return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
         }
         moved.records = self.records.clone();
-        moved.records.retain(|key, _| moves(key));
-        moved.leases = self.leases.values().filter(|it| moves(&it.routing_key)).cloned().collect();
+        moved.records.retain(|key, _| is_moving(key));
+        moved.leases =
+            self.leases.values().filter(|it| is_moving(&it.routing_key)).cloned().collect();
         moved.leases.sort_by_key(|lease| lease.id);
         Ok(())
     }
@@ -215,7 +224,8 @@ impl Reference {
         moved.revision = self.revision;
     }
 
-    /// Adds the moved keys, which keep their revisions. The TTL of each lease with an id restarts.
+    /// Adds the moved keys, which keep their revisions. Each lease that a client created restarts
+    /// its TTL now. A lease with id 0 implements the TTL of one key, which restarted on arrival.
     fn activate(&mut self, moved: MovedData, now: Time) -> Result<(), Inconsistency> {
         self.slots_mut().served.extend(moved.slots);
         self.slots_mut().arriving_leases.clear();
@@ -224,7 +234,7 @@ impl Reference {
         for lease in moved.leases {
             let (id, routing_key) = (lease.id, &lease.routing_key);
             let (number, renewed_at) = match id {
-                0 => *moved.restarted.get(routing_key).ok_or_else(|| {
+                0 => *moved.ttl_restarts.get(routing_key).ok_or_else(|| {
                     lease_error(format!("key {routing_key:?} has arrived without its time to live"))
                 })?,
                 _ if self.lease_number(id).is_some() => {

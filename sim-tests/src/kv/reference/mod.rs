@@ -78,7 +78,7 @@ impl Reference {
         let now = entry.applied.time;
         Ok(match command {
             _ if !self.accepts(command, true) => None,
-            LogCommand::Transaction(command, _) if !self.has_leases_of(command) => None,
+            LogCommand::Transaction(command, _) if !self.has_required_leases(command) => None,
             LogCommand::Transaction(command, _) => Some(self.execute(command, now)),
             LogCommand::Lease(LeaseCommand::Grant { id, ttl_ms, key }) => {
                 self.grant(*id, key, *ttl_ms, now)
@@ -103,9 +103,11 @@ impl Reference {
                 self.last_lease_id = self.last_lease_id.max((digest >> 44) << 32);
                 None
             }
-            LogCommand::Once { .. } => unreachable!("`References` passes on the inner command"),
+            LogCommand::WithRetryKey { .. } => {
+                unreachable!("`References` passes on the inner command")
+            }
             LogCommand::Compact(_)
-            | LogCommand::Forget(_)
+            | LogCommand::ForgetAnswers(_)
             | LogCommand::Checkpoint
             | LogCommand::Move(_) => None,
         })
@@ -134,7 +136,7 @@ impl Reference {
     }
 
     /// Whether every lease that the transaction would attach a key to exists, and is not frozen.
-    fn has_leases_of(&self, command: &Command) -> bool {
+    fn has_required_leases(&self, command: &Command) -> bool {
         command.then.iter().chain(&command.otherwise).all(|operation| match operation {
             Operation::Expire { expiry: Expiry::WithLease { id }, .. } => {
                 self.lease_number(*id).is_some_and(|number| !self.is_lease_frozen(number))
@@ -188,7 +190,7 @@ impl Reference {
         self.last_lease_number
     }
 
-    /// Removes a key from its lease.
+    /// Removes a key from its lease. A lease with id 0 exists only for that key, so it ends.
     fn detach(&mut self, key: &Bytes) {
         for lease in self.leases.values_mut() {
             lease.keys.remove(key);
@@ -199,11 +201,11 @@ impl Reference {
     /// Ends these leases and deletes their keys, all in one revision. Returns how many keys were
     /// deleted.
     fn end_leases(&mut self, numbers: &[u64]) -> u64 {
-        let (next, mut deleted) = (self.revision + 1, 0);
+        let (next_revision, mut deleted) = (self.revision + 1, 0);
         for number in numbers {
             let Some(lease) = self.leases.remove(number) else { continue };
             for key in lease.keys {
-                self.delete(&key, next);
+                self.delete(&key, next_revision);
                 deleted += 1;
             }
         }
@@ -212,7 +214,7 @@ impl Reference {
 
     fn execute(&mut self, command: &Command, now: Time) -> Answer {
         let (next, mut operations) = (self.revision + 1, Vec::new());
-        let succeeded = command.compares.iter().all(|compare| self.holds(compare));
+        let succeeded = command.compares.iter().all(|compare| self.compare_holds(compare));
         for operation in if succeeded { &command.then } else { &command.otherwise } {
             let result = match operation {
                 Operation::Put { key, value } => self.put(key, value, next),
@@ -229,7 +231,7 @@ impl Reference {
                         self.set_expiry(key, *expiry, now);
                         self.set_lease_id(key, *expiry, next);
                     }
-                    OperationResult::Expires { found }
+                    OperationResult::ExpirySet { found }
                 }
                 Operation::Transaction(_) | Operation::Query(_) | Operation::Rewrite { .. } => {
                     unreachable!("no simulated client sends this")
@@ -297,7 +299,7 @@ impl Reference {
         self.events.push(Event { id, key: key.clone(), record, previous });
     }
 
-    fn holds(&self, compare: &Compare) -> bool {
+    fn compare_holds(&self, compare: &Compare) -> bool {
         let test = |key: Option<&Bytes>| {
             let record = key.and_then(|key| self.records.get(key));
             let lease = || {
@@ -337,8 +339,8 @@ impl Reference {
     }
 
     /// The correct answer to a read of this state; `None` if the cluster does not serve its keys.
-    /// `given` is the answer that the client got. A lease's remaining TTL is copied from `given`,
-    /// because only the leader knows that value.
+    /// `given` is the answer that the client actually got. A lease's remaining TTL is copied from
+    /// `given`, because only the leader knows that value.
     pub fn read(&mut self, read: &history::Operation, given: &Answer) -> Option<Answer> {
         if read.request.key().is_some_and(|key| !self.serves(key)) {
             return None;
@@ -376,7 +378,7 @@ impl Reference {
         })
     }
 
-    /// Renews or shows a lease.
+    /// Renews or shows a lease. A renewal counts from `begin`, when the client sent the request.
     fn read_lease(&mut self, action: &LeaseAction, begin: Time, given: &Answer) -> Answer {
         let (LeaseAction::Renew { id } | LeaseAction::Show { id }) = action else {
             unreachable!("the request is not a read")
@@ -408,14 +410,14 @@ impl Reference {
             records.reverse();
         }
         for (key, record) in records {
-            // A count includes all pages.
+            // A count query ignores paging, and counts the whole range.
             if query.shape == ListShape::Count {
                 listed.count += 1;
                 continue;
             }
-            let is_earlier =
+            let is_on_earlier_page =
                 |after| key == after || (if query.reverse { after < key } else { key < after });
-            if query.after.as_ref().is_some_and(is_earlier) {
+            if query.after.as_ref().is_some_and(is_on_earlier_page) {
                 continue;
             }
             let value = match query.shape {
@@ -435,7 +437,7 @@ impl Reference {
         listed
     }
 
-    /// The records of those of these keys that exist, in order.
+    /// The existing records among `keys`, in key order.
     fn records_of<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
         let (Keys::One(first) | Keys::Range(KeyRange { start: first, .. })) = keys;
         self.records.range::<Bytes, _>(first..).take_while(move |(key, _)| match keys {

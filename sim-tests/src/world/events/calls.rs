@@ -60,14 +60,15 @@ impl<A: App> World<A> {
         if let Some(at) = at {
             active.at = at;
         }
-        // An earlier attempt may have left the index of another cluster in `at`.
+        // Set the cluster along with the index: an earlier, forwarded attempt might have left
+        // another cluster's log index in `active.at`.
         let in_own_log = |index| LogIndex { cluster: self.plan.cluster_of(machine), index };
         match &input {
             CallInput::Proposed(Outcome::Applied { at, .. }) => active.at = in_own_log(at.index),
-            input => mark_input(&mut self.marks, input),
+            input => record_input_coverage(&mut self.marks, input),
         }
         let view = running.view(me);
-        let is_after_barrier = matches!(input, CallInput::Barrier(_));
+        let is_after_barrier = matches!(input, CallInput::ReadBarrier(_));
         let has_waited_for_move = active.call.has_waited_for_move();
         match active.call.step(local, &view, running.replica.state().inner(), input) {
             CallStep::Propose(command) => {
@@ -82,7 +83,7 @@ impl<A: App> World<A> {
                 });
                 self.request_pass(machine);
             }
-            CallStep::Barrier => {
+            CallStep::ReadBarrier => {
                 active.stage = CallStage::InReplica;
                 let read = ReadId(running.next_id());
                 running.reads.insert(read, id);
@@ -91,7 +92,7 @@ impl<A: App> World<A> {
                     .requests
                     .push_back(Input::Read { id: read, deadline: active.deadline });
                 if running.replica.raft().is_confirming_reads() {
-                    self.schedule_on(machine, READ_BATCH_WINDOW, ProcessEvent::RaftPass);
+                    self.schedule_after(machine, READ_BATCH_WINDOW, ProcessEvent::RaftPass);
                 } else {
                     self.request_pass(machine);
                 }
@@ -168,6 +169,8 @@ impl<A: App> World<A> {
         }
     }
 
+    /// Forwards the request of a call to machine `to`. If `node` is set, only that node may serve
+    /// the request.
     fn forward(&mut self, id: CallId, to: Option<Machine>, node: Option<NodeId>, hops: u8) {
         let Some(to) = to else {
             return self.step_call(id, CallInput::NothingSent, None);
@@ -259,14 +262,15 @@ impl<A: App> World<A> {
                     self.respond(client, op, machine, Response::ConnectionBroken);
                 }
                 Caller::Node(origin, call) => self.on_forward_lost(origin, call, machine),
-                // The operator asks again.
+                // Operators and tasks need no notification, because they retry after a timeout.
                 Caller::Operator(_) | Caller::Task(_) => {}
             }
         }
     }
 }
 
-fn mark_input<A: App>(marks: &mut Marks, input: &CallInput<A>) {
+/// Records the coverage mark (a rare situation that some run must reach) for this input, if any.
+fn record_input_coverage<A: App>(marks: &mut Marks, input: &CallInput<A>) {
     let mark = match input {
         CallInput::Proposed(Outcome::NotApplied) => Mark::ProposalDisplaced,
         CallInput::Proposed(Outcome::Unknown(UnknownCause::CoveredBySnapshot)) => {
@@ -276,7 +280,7 @@ fn mark_input<A: App>(marks: &mut Marks, input: &CallInput<A>) {
         | CallInput::DeadlinePassed => Mark::DeadlinePassed,
         CallInput::Proposed(Outcome::Refused(ProposalRefusal::NoSpace)) => Mark::RefusedNoSpace,
         CallInput::Proposed(Outcome::Refused(ProposalRefusal::Busy))
-        | CallInput::Barrier(Err(ReadRefusal::Busy)) => Mark::RefusedBusy,
+        | CallInput::ReadBarrier(Err(ReadRefusal::Busy)) => Mark::RefusedBusy,
         CallInput::ConnectionBroken => Mark::ForwardBroken,
         _ => return,
     };

@@ -1,7 +1,7 @@
 //! Checks that a cluster recovers between faults. After a long enough calm period (a period without
-//! faults), the nodes must have followed one leader, and each lagging node must have made progress.
-//! Clients keep writing, so a node need not catch up completely. `final_checks.rs` checks for a
-//! complete catch-up after the fault phase.
+//! faults), all nodes must have followed the same leader at some point, and each lagging node must
+//! have made progress. Clients keep writing, so a node need not catch up completely.
+//! `final_checks.rs` checks for a complete catch-up after the fault phase.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::world::{Phase, World};
 const RECOVERY_TIMEOUTS_MAX: u32 = 10;
 
 /// An ongoing period in which nothing has been wrong with a cluster.
-pub(in crate::world) struct Calm {
+pub(in crate::world) struct CalmPeriod {
     since: Time,
     /// How many faults had been injected when the period began.
     faults: u64,
@@ -35,12 +35,13 @@ pub(in crate::world) struct Calm {
 impl<A: App> World<A> {
     /// Runs periodically during the fault phase. Tracks the calm period of each cluster, and checks
     /// the cluster once that period is long enough.
-    pub(in crate::world) fn check_healing(&mut self) {
+    pub(in crate::world) fn check_between_faults(&mut self) {
         if !matches!(self.phase, Phase::Faults) {
             return;
         }
         let election_timeout_max = self.plan.settings.election_timeout_min * 2;
-        let within = election_timeout_max * RECOVERY_TIMEOUTS_MAX + self.plan.disk.sync_max * 20;
+        let time_limit =
+            election_timeout_max * RECOVERY_TIMEOUTS_MAX + self.plan.disk.sync_max * 20;
         for cluster in self.plan.clusters() {
             let number = usize::from(cluster.0);
             let before = self.calm[number].take();
@@ -52,17 +53,17 @@ impl<A: App> World<A> {
             }
             let mut calm = before.unwrap_or_else(|| self.new_calm_period(cluster, members));
             calm.had_leader |= self.have_common_leader(members);
-            if calm.since + within <= self.now {
+            if calm.since + time_limit <= self.now {
                 self.marks.hit(Mark::CheckedBetweenFaults);
                 if let Some(what) = self.remaining_problem(&calm) {
-                    let what = format!("{what} {within:?} after the last fault ended");
+                    let what = format!("{what} {time_limit:?} after the last fault ended");
                     return self.break_rule(Rule::Liveness, what);
                 }
                 calm = self.new_calm_period(cluster, members);
             }
             self.calm[number] = Some(calm);
         }
-        self.schedule(election_timeout_max, Event::CheckHealing);
+        self.schedule(election_timeout_max, Event::CheckBetweenFaults);
     }
 
     /// The machines of the members, or of the initial members if the cluster has not formed yet.
@@ -87,22 +88,23 @@ impl<A: App> World<A> {
             |fault: &Fault| matches!(fault, Fault::Triggered { .. } | Fault::DuringMove { .. });
         let has_fault = faults.any(|(fault, on)| on.is_some() && !is_waiting(&fault.what));
         // A disk call that began during a slow-disk fault stays slow after the fault has ended. A
-        // normal call ends before `disk_idle`, so a disk that is busy for longer still has a slow
-        // call.
-        let disk_idle = self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
+        // normal call ends by the time computed here, so a disk that is busy for longer still has a
+        // slow call.
+        let normal_calls_end_at =
+            self.now + self.plan.disk.sync_max * 2 + Duration::from_millis(10);
         !has_fault
             && members.iter().all(|machine| {
                 let host = &self.hosts[machine];
-                let is_well = !host.damaged
+                let is_healthy = !host.damaged
                     && host.paused_until <= self.now
-                    && host.disk_busy_until <= disk_idle;
-                is_well && host.running().is_some_and(|running| running.started <= since)
+                    && host.disk_busy_until <= normal_calls_end_at;
+                is_healthy && host.running().is_some_and(|running| running.started <= since)
             })
     }
 
-    fn new_calm_period(&self, cluster: Cluster, members: MachineSet) -> Calm {
+    fn new_calm_period(&self, cluster: Cluster, members: MachineSet) -> CalmPeriod {
         let applied = members.iter().map(|it| (it, self.applied_index(it)));
-        Calm {
+        CalmPeriod {
             since: self.now,
             faults: self.counts.faults,
             had_leader: false,
@@ -118,7 +120,7 @@ impl<A: App> World<A> {
 
     /// Describes the problem that remains at the end of a calm period; `None` if the cluster has
     /// healed.
-    fn remaining_problem(&self, calm: &Calm) -> Option<String> {
+    fn remaining_problem(&self, calm: &CalmPeriod) -> Option<String> {
         if !calm.had_leader {
             return Some("the nodes still have no common leader".to_owned());
         }

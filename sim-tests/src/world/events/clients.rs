@@ -16,14 +16,15 @@ use crate::world::client::{OpenOp, Response};
 use crate::world::packet::Packet;
 use crate::world::queue::Event;
 
-/// How many operations a client may queue behind its open operation. Further ones are skipped.
+/// The maximum number of operations that wait behind a client's open operation. Further ones are
+/// skipped.
 const QUEUE_MAX: usize = 16;
 
 /// The maximum number of redirects that a client follows for one request.
 const REDIRECTS_MAX: u8 = 3;
 
 /// The maximum number of retries of a request whose outcome is unknown.
-const REPEATS_MAX: u8 = 3;
+const RETRIES_MAX: u8 = 3;
 
 /// How much longer than the request's own timeout a client waits for a response.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
@@ -121,7 +122,7 @@ impl<A: App> World<A> {
         let next = Machine((client.target.0 + 1) % machines);
         match response {
             Response::ConnectionRefused => {
-                // Nothing was sent, so the client may try another machine.
+                // Nothing was sent, so it is safe to try another machine.
                 client.target = next;
                 open.connections_refused += 1;
                 if open.connections_refused < machines {
@@ -183,7 +184,7 @@ impl<A: App> World<A> {
     fn retry_or_give_up(&mut self, number: u8) {
         let client = &mut self.clients[usize::from(number)];
         let open = client.open.as_mut().expect("an operation is open");
-        if !A::is_repeatable(&open.request) || open.repeats == REPEATS_MAX {
+        if !A::is_repeatable(&open.request) || open.repeats == RETRIES_MAX {
             return self.end_op(number, OpEnd::Unknown);
         }
         open.repeats += 1;
@@ -199,7 +200,7 @@ impl<A: App> World<A> {
         let end = match end {
             // A failed read never changes anything.
             OpEnd::Unknown if !is_write => OpEnd::NotApplied,
-            // An earlier attempt may have been carried out.
+            // The last attempt was not applied, but an earlier one might have been.
             OpEnd::NotApplied if open.repeats != 0 => OpEnd::Unknown,
             end => end,
         };
@@ -222,7 +223,7 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn each_attempt_has_its_full_time() {
+    fn each_attempt_gets_its_full_timeout() {
         let mut world = World::<Kv>::new(Plan::default());
         let at = |millis| Time(0) + Duration::from_millis(millis);
         let repeats = |world: &World<Kv>| world.clients[0].open.as_ref().expect("open").repeats;

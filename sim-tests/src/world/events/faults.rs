@@ -15,7 +15,7 @@ use crate::observers::trace::{Exit, MachineEvent, TraceEvent};
 use crate::plan::{CrashLoss, Fault, FileKind, Machine, Origin, Rot, Target, Timed};
 use crate::rules::Rule;
 use crate::world::World;
-use crate::world::host::{LastingFaults, Process};
+use crate::world::host::{FaultEffects, Process};
 use crate::world::network::LinkEffect;
 use crate::world::queue::{Event, ProcessEvent};
 use crate::wrong_files;
@@ -62,8 +62,9 @@ impl<A: App> World<A> {
         let fault = self.plan.faults[number].what;
         let target = fault.target();
         let on = target.and_then(|target| self.resolve_target(target));
-        // A change of the shard map is not counted as a fault, so it does not end a calm period
-        // (see `checks_between_faults.rs`).
+        // A change of the shard map is not counted as a fault, so it does not interrupt the
+        // fault-free period after which a cluster must have recovered (see
+        // `checks_between_faults.rs`).
         self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
         self.emit(TraceEvent::Fault { number, fault: &fault, on });
         if target.is_some() && on.is_none() {
@@ -75,7 +76,7 @@ impl<A: App> World<A> {
             && let Some(lasts) = fault.lasts()
         {
             self.active_faults[number] = Some(machine);
-            self.apply_lasting_faults();
+            self.apply_fault_effects();
             self.schedule(lasts, Event::FaultOver(number as u32));
         }
     }
@@ -84,19 +85,19 @@ impl<A: App> World<A> {
     pub(in crate::world) fn end_fault(&mut self, number: usize) {
         if let Some(machine) = self.active_faults[number].take() {
             self.switch_fault(number, machine, Switch::Off);
-            self.apply_lasting_faults();
+            self.apply_fault_effects();
             self.emit(TraceEvent::FaultOver { number });
         }
     }
 
-    /// Recomputes each machine's `LastingFaults` from all active faults. Starting from scratch
+    /// Recomputes each machine's `FaultEffects` from all active faults. Starting from scratch
     /// keeps overlapping faults of one kind independent: the end of one does not end the other.
-    fn apply_lasting_faults(&mut self) {
+    fn apply_fault_effects(&mut self) {
         for host in self.hosts.iter_mut() {
             if host.faults.is_log_full() {
                 host.log_last_full_at = Some(self.now);
             }
-            host.faults = LastingFaults::default();
+            host.faults = FaultEffects::default();
         }
         for (fault, on) in self.plan.faults.iter().zip(&self.active_faults) {
             let Some(machine) = *on else { continue };
@@ -129,14 +130,14 @@ impl<A: App> World<A> {
 
     /// Begins or reverts a fault. Returns false if the fault cannot begin now.
     fn switch_fault(&mut self, number: usize, machine: Machine, switch: Switch) -> bool {
-        let begins = switch == Switch::On;
+        let is_beginning = switch == Switch::On;
         let host = &mut self.hosts[machine];
         match self.plan.faults[number].what {
-            Fault::Links { links, quality, .. } if begins => {
+            Fault::Links { links, quality, .. } if is_beginning => {
                 let links = self.network.select(links, |target| self.resolve_target(target));
                 self.network.begin(number, links, LinkEffect::Quality(quality));
             }
-            Fault::Cut { links, flaps, .. } if begins => {
+            Fault::Cut { links, flaps, .. } if is_beginning => {
                 let links = self.network.select(links, |target| self.resolve_target(target));
                 self.network.begin(number, links, LinkEffect::Cut);
                 if !flaps.is_zero() {
@@ -148,9 +149,11 @@ impl<A: App> World<A> {
             Fault::Crash { down, after_disk_ops, loss, .. } => {
                 self.crash_and_restart(machine, down, after_disk_ops, loss);
             }
-            Fault::Stop { .. } | Fault::Pause { .. } if begins && !host.is_up() => return false,
+            Fault::Stop { .. } | Fault::Pause { .. } if is_beginning && !host.is_up() => {
+                return false;
+            }
             Fault::Stop { down, .. } => self.stop(machine, down),
-            Fault::Pause { lasts, .. } if begins => self.pause(machine, lasts),
+            Fault::Pause { lasts, .. } if is_beginning => self.pause(machine, lasts),
             // Nothing to revert: `ProcessEvent::Resume` ends the pause.
             Fault::Pause { .. } => {}
             Fault::Wipe { down, .. } => self.wipe(machine, down),
@@ -174,22 +177,23 @@ impl<A: App> World<A> {
                 self.send_admin_request(machine, |id| Input::SnapshotNow { id });
             }
             Fault::ShardMap { change } => self.start_operator_task(change),
-            Fault::Triggered { .. } | Fault::DuringMove { .. } if begins => {
+            Fault::Triggered { .. } | Fault::DuringMove { .. } if is_beginning => {
                 self.triggers.push(number)
             }
             Fault::Triggered { .. } | Fault::DuringMove { .. } => {
                 self.triggers.retain(|waiting| *waiting != number)
             }
-            Fault::WrongFile { file, origin, .. } if begins => {
+            Fault::WrongFile { file, origin, .. } if is_beginning => {
                 return self.replace_file(machine, WrongFile { fault: number, kind: file, origin });
             }
             Fault::WrongFile { .. } => self.restore_file(number),
-            // Restart the process, because it reads its list of peers only at startup.
+            // Restart the process when the fault begins and when it ends, because a process reads
+            // its list of peers only at startup.
             Fault::WrongPeerList { .. } => {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                self.restart(machine, CHANGE_DOWNTIME);
+                self.schedule_start(machine, CHANGE_DOWNTIME);
             }
-            // These faults are handled entirely by `apply_lasting_faults`.
+            // These faults are handled entirely by `apply_fault_effects`.
             Fault::FullDisk { .. }
             | Fault::SlowDisk { .. }
             | Fault::LateTimers { .. }
@@ -235,7 +239,7 @@ impl<A: App> World<A> {
     fn wipe(&mut self, machine: Machine, down: Duration) {
         // A swapped disk is not wiped: the wipe would give a new node id to this machine, but the
         // disk belongs to another one.
-        if self.is_swapped(machine) || !self.may_damage(machine) {
+        if self.is_swapped(machine) || !self.is_damage_allowed(machine) {
             return;
         }
         // The last undamaged disk of a cluster is not wiped either: with all data gone, the nodes
@@ -258,8 +262,9 @@ impl<A: App> World<A> {
     }
 
     /// Two machines swap their disks, or swap them back. A machine takes part in only one swap at a
-    /// time, because overlapping swaps may end in an order that does not put the disks back. A disk
-    /// that was never used is not swapped, because that would have the effect of a wipe.
+    /// time, because overlapping swaps could end in an order that does not put the disks back. A
+    /// disk that was never used is not swapped, because that would have the effect of a wipe.
+    /// Returns whether the disks were swapped.
     fn swap(&mut self, one: Machine, other: Machine) -> bool {
         let is_unused = |machine| self.hosts[machine].id == NodeId(0);
         if [one, other].into_iter().any(|it| self.is_swapped(it) || is_unused(it)) {
@@ -276,13 +281,13 @@ impl<A: App> World<A> {
         (self.hosts[other].disk, self.hosts[one].disk) = disks;
         (self.hosts[other].damaged, self.hosts[one].damaged) = damaged;
         for machine in [one, other] {
-            self.restart(machine, CHANGE_DOWNTIME);
+            self.schedule_start(machine, CHANGE_DOWNTIME);
         }
         true
     }
 
     pub(super) fn inject_rot(&mut self, machine: Machine, rot: Rot, file: FileKind) {
-        if !self.may_damage(machine) {
+        if !self.is_damage_allowed(machine) {
             return;
         }
         let host = &mut self.hosts[machine];
@@ -310,7 +315,7 @@ impl<A: App> World<A> {
             };
             (path, bytes)
         });
-        self.restart(machine, CHANGE_DOWNTIME);
+        self.schedule_start(machine, CHANGE_DOWNTIME);
         let Some((path, Some(bytes))) = replacement else { return false };
         self.hosts[machine].disk.replace_file(&path, bytes, wrong);
         true
@@ -337,10 +342,10 @@ impl<A: App> World<A> {
         let Some(machine) = self.plan.machines().find(has_wrong_file) else { return };
         self.crash(machine, 0, CrashLoss::Nothing);
         let disk = &self.hosts[machine].disk;
-        let wrong = disk.wrong_file().expect("this machine has the wrong file");
+        let wrong = disk.wrong_file().expect("the machine was chosen for its wrong file");
         let result = durability::check_wrong_file_unchanged(machine, wrong, disk.restore_file());
         self.violation = self.violation.take().or(result.err());
-        self.restart(machine, CHANGE_DOWNTIME);
+        self.schedule_start(machine, CHANGE_DOWNTIME);
     }
 
     /// A second process tries to open the data directory. The running process's lock must stop it.
@@ -354,7 +359,7 @@ impl<A: App> World<A> {
                 self.marks.hit(Mark::SecondProcessRefused);
                 self.emit_on(machine, MachineEvent::Exited(&Exit::because(&error)));
             }
-            // An injected disk error made the second process fail.
+            // An injected disk error stopped the second process, so there is nothing to check.
             Err(_) => {}
             Ok(_) => {
                 let what = format!("two processes have locked the data directory of {machine}");
@@ -391,12 +396,12 @@ mod tests {
             let m1 = Machine(0);
             world.inject_fault(0);
             let during = world.hosts[m1].faults;
-            assert_ne!(during, LastingFaults::default(), "{fault}");
+            assert_ne!(during, FaultEffects::default(), "{fault}");
             world.inject_fault(1);
             world.end_fault(0);
             assert_eq!(world.hosts[m1].faults, during, "{fault}");
             world.end_fault(1);
-            assert_eq!(world.hosts[m1].faults, LastingFaults::default(), "{fault}");
+            assert_eq!(world.hosts[m1].faults, FaultEffects::default(), "{fault}");
         }
     }
 
@@ -413,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_a_reset_loses_never_reach_the_codec() {
+    fn frames_lost_in_a_connection_reset_are_not_decoded() {
         let slow = r#"{"at":"0s","fault":"links","links":"all","quality":{"delay_min":"50ms","delay_max":"50ms"},"lasts":"9s"}"#;
         let reset = |second| format!(r#"{{"at":"{second}s","fault":"reset","target":"leader"}}"#);
         let resets: Vec<String> = (2..9).map(reset).collect();

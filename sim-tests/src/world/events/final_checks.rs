@@ -38,17 +38,18 @@ const STABLE_TIMEOUTS_MIN: u32 = 5;
 /// The lowest bandwidth that a link can have after the faults, in bytes per second.
 const BANDWIDTH_MIN: u64 = 50_000;
 
-/// Extra time for the second check, because adding a node takes several steps: the node finds a
-/// member, the node being replaced has to be silent for a while, and two catch-up rounds have to
-/// finish.
+/// Extra time for the second check, because adding a node takes several steps: the new node finds a
+/// member, the leader waits until the replaced node has been silent for a while, and the new node
+/// completes two catch-up rounds.
 const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
-/// A reserved fault number, used to set the quality of all links in this phase.
-const FINAL_QUALITY: usize = usize::MAX;
+/// The network identifies each link fault by a number. This number, which no fault of a plan has,
+/// identifies the delay and bandwidth that all links get during these checks.
+const QUALITY_FAULT_NUMBER: usize = usize::MAX;
 
-/// The first of the reserved fault numbers used to cut off a machine in this phase. Cluster `n`
-/// uses `FINAL_CUTS + n`.
-const FINAL_CUTS: usize = usize::MAX - 1 - CLUSTERS_MAX as usize;
+/// The first of the fault numbers that identify the links cut during the first check. Cluster `n`
+/// uses `FIRST_CUT_FAULT_NUMBER + n`.
+const FIRST_CUT_FAULT_NUMBER: usize = usize::MAX - 1 - CLUSTERS_MAX as usize;
 
 /// The state of the first or second check of one cluster.
 pub(in crate::world) struct Recovery {
@@ -138,13 +139,19 @@ impl<A: App> World<A> {
         let restart = Duration::from_secs(3);
         // Nodes without a cluster first have to find each other.
         let had_leader = 0 < self.progress[usize::from(cluster.0)].elections;
-        let forming = if had_leader { Duration::ZERO } else { Duration::from_secs(10) };
+        let forming_time = if had_leader { Duration::ZERO } else { Duration::from_secs(10) };
         // Each vote waits for a disk, perhaps behind another write.
-        let votes = self.plan.disk.sync_max * 2 * ELECTION_TIMEOUTS_MAX;
-        let leads = timeout_max * ELECTION_TIMEOUTS_MAX + restart + forming + votes;
+        let voting_time = self.plan.disk.sync_max * 2 * ELECTION_TIMEOUTS_MAX;
+        let elect_within =
+            timeout_max * ELECTION_TIMEOUTS_MAX + restart + forming_time + voting_time;
         // Old requests may still wait for their timeout, and a follower may need a whole snapshot.
-        let settles = leads + Duration::from_secs(60) + self.snapshot_send_time();
-        Bounds { leads, serves: settles, settles, stable: timeout_max * STABLE_TIMEOUTS_MIN }
+        let settle_within = elect_within + Duration::from_secs(60) + self.snapshot_send_time();
+        Bounds {
+            elect_within,
+            serve_within: settle_within,
+            settle_within,
+            stable_for: timeout_max * STABLE_TIMEOUTS_MIN,
+        }
     }
 
     /// How long sending the largest snapshot may take if nothing is lost: a round trip and a sync
@@ -154,13 +161,14 @@ impl<A: App> World<A> {
         let largest = running.map(|it| it.replica.raft().log().snapshot().body_bytes).max();
         let largest = largest.unwrap_or(0);
         let chunk_bytes = self.plan.machines().map(|it| self.plan.settings_of(it).chunk_bytes);
-        let pieces = largest / chunk_bytes.min().unwrap_or(1).max(1) + 1;
+        let chunk_count = largest / chunk_bytes.min().unwrap_or(1).max(1) + 1;
         let delay = self.plan.settings.election_timeout_min / 8;
-        (delay * 2 + self.plan.disk.sync_max) * u32::try_from(pieces).unwrap_or(u32::MAX)
+        (delay * 2 + self.plan.disk.sync_max) * u32::try_from(chunk_count).unwrap_or(u32::MAX)
             + Duration::from_secs(2 * largest / BANDWIDTH_MIN)
     }
 
-    /// How long sending the whole log may take if a follower gets only one entry at a time.
+    /// How long sending the whole log may take if a follower gets only one entry at a time. Zero if
+    /// the size limits allow at least 4 KiB in flight.
     fn log_send_time(&self, cluster: Cluster) -> Duration {
         let settings = self.plan.machines().map(|it| self.plan.settings_of(it));
         let in_flight = settings.map(|it| it.append_bytes_max.min(it.inflight_bytes_max)).min();
@@ -189,21 +197,21 @@ impl<A: App> World<A> {
                 quality.queue_bytes_max = 4 * quality.bytes_per_second;
             }
             let all = self.network.select(Links::All, |_| None);
-            self.network.begin(FINAL_QUALITY, all, LinkEffect::Quality(quality));
+            self.network.begin(QUALITY_FAULT_NUMBER, all, LinkEffect::Quality(quality));
         }
     }
 
-    /// Chooses the machines of the cluster that have to serve, and stops or isolates the others.
-    /// `None` if the cluster need not serve again.
+    /// Chooses a quorum that has to serve again, and stops or isolates the other machines. Returns
+    /// `None` if so many disks are damaged that the cluster is not required to recover.
     fn choose_quorum(&mut self, cluster: Cluster) -> Option<MachineSet> {
         let memberships = &self.memberships[usize::from(cluster.0)];
         if memberships.is_empty() {
-            // A cluster forms only if every founder (initial member) takes part. A founder whose
-            // disk is damaged may never be able to.
+            // A cluster forms only if every founder (initial member) takes part. A founder with a
+            // damaged disk might never start, so recovery is then not required.
             let founders: MachineSet = self.plan.initial_members_of(cluster).collect();
-            let is_whole = founders.iter().all(|it| !self.hosts[it].damaged);
+            let are_all_intact = founders.iter().all(|it| !self.hosts[it].damaged);
             founders.iter().for_each(|it| self.start_if_down(it));
-            return is_whole.then_some(founders);
+            return are_all_intact.then_some(founders);
         }
         let mut chosen = memberships.voters();
         chosen.retain(|node| !self.is_lost(*node));
@@ -212,9 +220,9 @@ impl<A: App> World<A> {
             return None;
         }
         // Remove nodes in random order, as long as the remaining nodes are still a quorum.
-        let mut tried = chosen.clone();
-        while !tried.is_empty() {
-            let node = tried.swap_remove(self.rng.below(tried.len() as u64) as usize);
+        let mut untried = chosen.clone();
+        while !untried.is_empty() {
+            let node = untried.swap_remove(self.rng.below(untried.len() as u64) as usize);
             if memberships.have_quorum(|other| other != node && chosen.contains(&other)) {
                 chosen.retain(|other| *other != node);
             }
@@ -228,51 +236,58 @@ impl<A: App> World<A> {
 
     fn start_if_down(&mut self, machine: Machine) {
         if !self.hosts[machine].is_up() {
-            self.restart(machine, Duration::from_millis(10));
+            self.schedule_start(machine, Duration::from_millis(10));
         }
     }
 
     /// Begins the second check by restarting all machines of the cluster that are down.
     fn begin_second_check(&mut self, cluster: Cluster) -> Recovery {
-        self.network.end(FINAL_CUTS + usize::from(cluster.0));
+        self.network.end(FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0));
         let machines: MachineSet = self.plan.machines_of(cluster).collect();
         for machine in machines.iter() {
             if self.hosts[machine].is_up() {
                 continue;
             }
-            // Replace a damaged disk only for a member: a removed node need not come back.
+            // Replace a damaged disk only for a member, because a removed node does not have to
+            // rejoin.
             if self.hosts[machine].damaged && self.has_member_data(machine) {
                 self.replace_disk(machine, Duration::from_millis(10));
             } else {
-                self.restart(machine, Duration::from_millis(10));
+                self.schedule_start(machine, Duration::from_millis(10));
             }
         }
         let bounds = self.bounds(cluster);
-        let more = SECOND_CHECK_EXTRA_TIME + self.log_send_time(cluster);
-        let [serves, settles] = [bounds.serves, bounds.settles].map(|it| it + more);
-        let liveness = Liveness::begin(self.stalls_end_at(), Bounds { serves, settles, ..bounds });
+        let extra_time = SECOND_CHECK_EXTRA_TIME + self.log_send_time(cluster);
+        let [serve_within, settle_within] =
+            [bounds.serve_within, bounds.settle_within].map(|it| it + extra_time);
+        let liveness =
+            Liveness::begin(self.stalls_end_at(), Bounds { serve_within, settle_within, ..bounds });
         Recovery { cluster, machines, is_second_check: true, liveness, is_probing: false }
     }
 
     /// Stops all machines outside the quorum, except perhaps one, which can send messages but not
     /// receive any.
     fn stop_others(&mut self, cluster: Cluster, quorum: MachineSet) {
-        let mut campaigner = None;
+        let mut send_only_machine = None;
         for machine in self.plan.machines_of(cluster).filter(|it| !quorum.contains(*it)) {
-            if campaigner.is_none() && self.rng.coin() {
-                campaigner = Some(machine);
+            if send_only_machine.is_none() && self.rng.coin() {
+                send_only_machine = Some(machine);
                 self.start_if_down(machine);
             } else {
                 self.crash(machine, 0, CrashLoss::Nothing);
-                // Events of an earlier incarnation are ignored, so this cancels any start that is
-                // already scheduled.
+                // An event is ignored if `incarnation` has changed since it was scheduled. So this
+                // cancels any pending start of the process.
                 self.hosts[machine].incarnation += 1;
             }
         }
-        if let Some(machine) = campaigner {
+        if let Some(machine) = send_only_machine {
             let into = Links::Into(Target::Machine(machine));
             let links = self.network.select(into, |_| Some(machine));
-            self.network.begin(FINAL_CUTS + usize::from(cluster.0), links, LinkEffect::Cut);
+            self.network.begin(
+                FIRST_CUT_FAULT_NUMBER + usize::from(cluster.0),
+                links,
+                LinkEffect::Cut,
+            );
         }
     }
 
@@ -282,8 +297,8 @@ impl<A: App> World<A> {
             return;
         };
         let now = self.now;
-        let (mut due, mut live) = (Vec::new(), Vec::new());
-        let mut failed = None;
+        let (mut due_probes, mut recovered_clusters) = (Vec::new(), Vec::new());
+        let mut failure = None;
         recoveries.retain_mut(|recovery| {
             let status = self.status(recovery);
             let has_served = recovery.liveness.has_served();
@@ -296,7 +311,7 @@ impl<A: App> World<A> {
                         Mark::LiveAgain
                     });
                     if !recovery.is_second_check && self.plan.recoverable {
-                        live.push(recovery.cluster);
+                        recovered_clusters.push(recovery.cluster);
                     }
                     return false;
                 }
@@ -304,22 +319,28 @@ impl<A: App> World<A> {
                     let machines: Vec<Machine> = recovery.machines.iter().collect();
                     let membership = self.membership_of_leader(recovery.cluster);
                     let membership = membership.map(Membership::to_string).unwrap_or_default();
-                    failed.get_or_insert(format!("{why}, on {machines:?}; {membership}"));
+                    failure.get_or_insert(format!("{why}, on {machines:?}; {membership}"));
                 }
             }
             let client = &self.clients[usize::from(recovery.client())];
             let cluster = self.progress[usize::from(recovery.cluster.0)];
-            let can_serve = self.plan.clusters == 1 || cluster.knows_its_keys;
+            let can_serve = self.plan.clusters == 1 || cluster.has_shard_map;
             if can_serve && !has_served && !recovery.is_probing && client.is_idle() {
                 match self.key_to_probe(recovery.cluster) {
                     Some(key) => {
                         recovery.is_probing = true;
                         let kind = recovery.liveness.next_probe();
                         let machines = self.serving_machines(recovery);
-                        due.push((recovery.cluster, recovery.client(), machines, (kind, key)));
+                        due_probes.push((
+                            recovery.cluster,
+                            recovery.client(),
+                            machines,
+                            (kind, key),
+                        ));
                     }
-                    // A cluster without keys has nothing to serve.
-                    None if status.has_leader && status.converged => {
+                    // The cluster owns no key that could be probed, so count the probe as
+                    // successful.
+                    None if status.has_leader && status.has_converged => {
                         recovery.liveness.record_probe_success();
                     }
                     None => {}
@@ -327,22 +348,23 @@ impl<A: App> World<A> {
             }
             true
         });
-        if let Some(what) = failed {
+        if let Some(what) = failure {
             return self.break_rule(Rule::Liveness, what);
         }
-        recoveries.extend(live.into_iter().map(|cluster| self.begin_second_check(cluster)));
+        recoveries
+            .extend(recovered_clusters.into_iter().map(|cluster| self.begin_second_check(cluster)));
         if recoveries.is_empty() {
             if 1 < self.plan.clusters && self.plan.recoverable {
-                self.await_last_moves();
+                self.await_remaining_moves();
             }
             return;
         }
         self.phase = Phase::Recovery(recoveries);
-        for (cluster, client, quorum, request) in due {
+        for (cluster, client, quorum, request) in due_probes {
             self.probe(cluster, client, quorum, request);
         }
-        let again = self.plan.settings.heartbeat.max(Duration::from_millis(20));
-        self.schedule(again, Event::CheckLiveness);
+        let check_interval = self.plan.settings.heartbeat.max(Duration::from_millis(20));
+        self.schedule(check_interval, Event::CheckLiveness);
     }
 
     /// The number of a key that the cluster serves, if there is one.
@@ -385,11 +407,12 @@ impl<A: App> World<A> {
 
     fn status(&self, recovery: &Recovery) -> ClusterStatus {
         let machines = self.serving_machines(recovery);
-        let is_healed = !recovery.is_second_check || self.is_healed(recovery.cluster);
+        let is_membership_healed =
+            !recovery.is_second_check || self.is_membership_healed(recovery.cluster);
         ClusterStatus {
             has_leader: self.have_common_leader(machines),
-            idle: self.clients.iter().all(|client| client.is_idle()),
-            converged: is_healed && self.has_settled(machines),
+            is_idle: self.clients.iter().all(|client| client.is_idle()),
+            has_converged: is_membership_healed && self.has_settled(machines),
             elections: self.progress[usize::from(recovery.cluster.0)].elections,
         }
     }
@@ -397,30 +420,30 @@ impl<A: App> World<A> {
     /// The machines of `recovery`, except those whose nodes are no longer members.
     fn serving_machines(&self, recovery: &Recovery) -> MachineSet {
         let membership = self.membership_of_leader(recovery.cluster);
-        let serves = |machine: &Machine| {
+        let is_serving = |machine: &Machine| {
             membership.is_none_or(|membership| membership.contains(self.hosts[*machine].id))
         };
-        recovery.machines.iter().filter(serves).collect()
+        recovery.machines.iter().filter(is_serving).collect()
     }
 
     /// Whether every change of the membership has ended, and every member runs.
-    fn is_healed(&self, cluster: Cluster) -> bool {
+    fn is_membership_healed(&self, cluster: Cluster) -> bool {
         let Some(membership) = self.memberships[usize::from(cluster.0)].only() else {
             return false;
         };
         let learners = membership.learners().values();
-        let to_promote = learners.filter(|goal| **goal != LearnerGoal::Reader).count();
+        let promotion_count = learners.filter(|goal| **goal != LearnerGoal::Reader).count();
         // A cluster with one voter waits until it can promote two learners, because a cluster of
         // two voters stops when either fails.
-        let waits = membership.voters().len() == 1 && to_promote == 1;
-        let runs = |node: NodeId| {
+        let awaits_second_learner = membership.voters().len() == 1 && promotion_count == 1;
+        let is_running = |node: NodeId| {
             let machine = self.machine_of_node(node);
             machine
                 .is_some_and(|it| self.hosts[it].id == node && self.hosts[it].running().is_some())
         };
         !membership.is_joint()
-            && (to_promote == 0 || waits)
-            && membership.members().all(|(node, _)| runs(node))
+            && (promotion_count == 0 || awaits_second_learner)
+            && membership.members().all(|(node, _)| is_running(node))
     }
 
     /// Whether all machines of the quorum follow a leader that is one of them.

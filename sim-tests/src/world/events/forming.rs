@@ -38,8 +38,9 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Advances the bootstrap: either acts on its decision (form, adopt or join a cluster), or
-    /// sends hello requests to other nodes.
+    /// Advances the bootstrap. If it has decided to form a cluster, to adopt one that a peer
+    /// formed, or to join one, this method carries out the decision. Otherwise it sends hello
+    /// requests, which ask other nodes for their identity and state.
     pub(super) fn advance_bootstrap(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
@@ -107,7 +108,7 @@ impl<A: App> World<A> {
     /// Begins to write the agreed membership. [`World::finish_forming`] follows when it is written.
     fn begin_formation_write(&mut self, machine: Machine) {
         let takes = self.hosts[machine].disk.random_call_duration();
-        self.schedule_on(machine, takes, ProcessEvent::Formed);
+        self.schedule_after(machine, takes, ProcessEvent::Formed);
     }
 
     /// Writes the agreed membership. The process then becomes a node.
@@ -140,11 +141,10 @@ impl<A: App> World<A> {
                 Ok(hello)
             }
             Process::Running(running) => {
-                // Report only the committed membership. A node joins as soon as it sees itself
-                // listed, and an uncommitted entry that lists it could still be removed from the
-                // log.
+                // Report only the committed membership. A node joins as soon as it sees itself in
+                // this list, and an uncommitted membership could still be truncated from the log.
                 let members = running.replica.raft().log().committed_membership().members();
-                let set = members.map(|(node_id, member)| Identity {
+                let identities = members.map(|(node_id, member)| Identity {
                     node_id,
                     name: member.name.clone(),
                     address: member.address.clone(),
@@ -152,7 +152,7 @@ impl<A: App> World<A> {
                 Ok(Hello {
                     identity: identity(machine, host.id, host.has_alias),
                     state: NodeState::Formed { cluster: running.cluster },
-                    known_nodes: set.collect(),
+                    known_nodes: identities.collect(),
                     peers: Vec::new(),
                     protocol: PROTOCOL,
                     version: "simulated".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! The rules are those of `raft_core` ([`admit`], [`MembershipChange`]). As in the daemon, the
 //! joining node asks any member, which forwards the request to the leader. Before adding the node,
-//! the leader asks it for its identity.
+//! the leader asks that node for its identity.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::app::App;
 use crate::observers::marks::Mark;
 use crate::plan::{Change, Cluster, CrashLoss, Machine};
 use crate::world::host::{Process, StartFlags};
-use crate::world::node_config::{fresh_id, identity};
+use crate::world::node_config::{identity, node_id_for};
 use crate::world::packet::{HelloPurpose, Packet};
 use crate::world::queue::ProcessEvent;
 use crate::world::{Phase, World};
@@ -34,7 +34,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 impl<A: App> World<A> {
     /// An operator changes the membership. Returns false if there is nothing to change.
     pub(super) fn inject_membership_change(&mut self, machine: Machine, change: Change) -> bool {
-        let id = NodeId(fresh_id(machine, self.hosts[machine].wipes));
+        let id = NodeId(node_id_for(machine, self.hosts[machine].wipe_count));
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         match change {
             Change::Join | Change::JoinAsReader => {
@@ -48,7 +48,7 @@ impl<A: App> World<A> {
                     && !self.hosts[machine].damaged
                     && self.rng.coin()
                 {
-                    // A removed node may come back with its data.
+                    // Add a removed node again without wiping its disk.
                     let Identity { name, address, .. } =
                         identity(machine, id, self.hosts[machine].has_alias);
                     let (member, goal) = (Member { name, address }, LearnerGoal::Voter);
@@ -73,24 +73,24 @@ impl<A: App> World<A> {
                     return true;
                 }
                 // The operator must check that enough nodes with intact disks remain. The cluster
-                // cannot check that: it only knows which nodes respond.
-                let survives = memberships.can_survive(|node| self.is_lost(node), Some(id));
-                // Never remove a replacement node: the lost voter that it is meant to replace would
-                // stay in the membership.
-                if memberships.is_replacement(id) || self.plan.recoverable && !survives {
+                // cannot check this itself, because it only knows which nodes respond.
+                let keeps_quorum = memberships.can_survive(|node| self.is_lost(node), Some(id));
+                // Never remove a learner that was added to replace a voter with a lost disk.
+                // Without its replacement, that voter would stay in the membership forever.
+                if memberships.is_replacement(id) || self.plan.recoverable && !keeps_quorum {
                     return false;
                 }
                 self.request_change(machine, MembershipChange::Remove(id));
             }
             Change::Readdress => {
                 let host = &mut self.hosts[machine];
-                if host.flags == StartFlags::Unused {
+                if host.flags == StartFlags::NotStarted {
                     return false;
                 }
                 host.has_alias = !host.has_alias;
                 let identity = identity(machine, id, host.has_alias);
                 self.crash(machine, 0, CrashLoss::Nothing);
-                self.restart(machine, CHANGE_DOWNTIME);
+                self.schedule_start(machine, CHANGE_DOWNTIME);
                 let member = Member { name: identity.name, address: identity.address };
                 self.request_change(machine, MembershipChange::Update { id, member });
             }
@@ -121,22 +121,25 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[machine];
         let (local, incarnation) = (host.clock.read(now), host.incarnation);
         let Process::Forming(process) = &mut host.process else { return };
-        if now < process.asked_at + ADMISSION_INTERVAL && process.asked_at.0 != 0 {
+        if now < process.admission_requested_at + ADMISSION_INTERVAL
+            && process.admission_requested_at.0 != 0
+        {
             return;
         }
         let Some(address) = process.bootstrap.member_to_ask().map(str::to_owned) else { return };
-        process.asked_at = now;
+        process.admission_requested_at = now;
         let votes = host.flags != StartFlags::Join { votes: false };
         let packet =
             |to| Packet::AdmissionRequest { from: machine, to, incarnation, votes, hops: 0 };
-        let sent =
+        let was_sent =
             self.machine_at(&address).is_some_and(|to| self.send_reliably(machine, to, packet(to)));
-        if !sent && let Process::Forming(process) = &mut self.hosts[machine].process {
+        if !was_sent && let Process::Forming(process) = &mut self.hosts[machine].process {
             process.bootstrap.record_refusal(local, "the connection broke".to_owned());
         }
     }
 
-    /// Handles a request, received by `machine`, to add the node on machine `from`.
+    /// Handles a request, received by `machine`, to add the node on machine `from`. `votes` says
+    /// whether that node wants to become a voter.
     pub(super) fn on_admission_request(
         &mut self,
         machine: Machine,
@@ -147,8 +150,8 @@ impl<A: App> World<A> {
     ) {
         let raft = self.hosts[machine].running().map(|running| running.replica.raft());
         let leader = raft.and_then(|raft| raft.leader());
-        let leads = raft.is_some_and(|raft| raft.role_name() == RoleName::Leader);
-        if leads {
+        let is_leader = raft.is_some_and(|raft| raft.role_name() == RoleName::Leader);
+        if is_leader {
             let purpose = HelloPurpose::Admission { votes };
             let incarnation = self.hosts[machine].incarnation;
             let packet = Packet::HelloRequest { from: machine, to: from, incarnation, purpose };
@@ -191,8 +194,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Adds the newest membership in this node's log to the simulator's list of memberships that
-    /// may currently apply to the cluster.
+    /// Records the newest membership in this node's log in `self.memberships`. The simulator uses
+    /// those records to decide which disks it can damage without destroying the quorum.
     pub(super) fn note_membership(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let log = running.replica.raft().log();
@@ -201,48 +204,49 @@ impl<A: App> World<A> {
             log.term_at(log.committed()).expect("the log knows the term at the commit index"),
         );
         let newest = (log.membership_position(), committed.term);
-        let is_decided = newest.0.index <= committed.index;
-        if running.noted_membership == (newest, is_decided) {
+        let is_committed = newest.0.index <= committed.index;
+        if running.last_seen_membership == (newest, is_committed) {
             return;
         }
-        running.noted_membership = (newest, is_decided);
+        running.last_seen_membership = (newest, is_committed);
         let memberships = &mut self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         memberships.note(newest.0, log.membership(), committed);
     }
 
-    /// Whether the data of this node is gone, or may be found damaged at its next start.
+    /// Whether the data of this node is gone, or might be found damaged at the node's next start.
     pub(super) fn is_lost(&self, node: NodeId) -> bool {
         self.machine_of_node(node).is_none_or(|machine| {
             let host = &self.hosts[machine];
-            host.damaged || node.0 != fresh_id(machine, host.wipes)
+            host.damaged || node.0 != node_id_for(machine, host.wipe_count)
         })
     }
 
     /// Whether the disk of this machine holds the data of a member.
     pub(super) fn has_member_data(&self, machine: Machine) -> bool {
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
-        memberships.has_member(NodeId(fresh_id(machine, self.hosts[machine].wipes)))
+        memberships.has_member(NodeId(node_id_for(machine, self.hosts[machine].wipe_count)))
     }
 
     /// Whether a fault is allowed to damage this machine's disk: either the cluster keeps a quorum
     /// without this node, or the plan does not require the cluster to recover.
-    pub(super) fn may_damage(&self, machine: Machine) -> bool {
+    pub(super) fn is_damage_allowed(&self, machine: Machine) -> bool {
         let is_lost = |node| self.machine_of_node(node) == Some(machine) || self.is_lost(node);
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         !self.plan.recoverable || memberships.can_survive(is_lost, None)
     }
 
-    /// A process has found its disk damaged, and has exited. An operator may replace the disk.
+    /// A process has found its disk damaged, and has exited. Decides whether an operator replaces
+    /// the disk, and if so, schedules the replacement.
     pub(super) fn maybe_replace_disk(&mut self, machine: Machine) {
-        let is_replaced = match &self.phase {
+        let should_replace = match &self.phase {
             Phase::Faults => self.hosts[machine].rng.coin(),
             Phase::Recovery(recoveries) => recoveries.iter().any(|it| it.must_rejoin(machine)),
-            Phase::LastMoves(_) | Phase::Done => false,
+            Phase::FinishingMoves(_) | Phase::Done => false,
         };
-        if self.plan.recoverable && is_replaced {
+        if self.plan.recoverable && should_replace {
             let after =
                 self.hosts[machine].rng.uniform_duration(Duration::ZERO, DISK_REPLACEMENT_MAX);
-            self.schedule_on(machine, after, ProcessEvent::ReplaceDisk);
+            self.schedule_after(machine, after, ProcessEvent::ReplaceDisk);
         }
     }
 
@@ -252,9 +256,9 @@ impl<A: App> World<A> {
         self.crash(machine, 0, CrashLoss::Nothing);
         let memberships = &self.memberships[usize::from(cluster.0)];
         let host = &mut self.hosts[machine];
-        let was_member = memberships.has_member(NodeId(fresh_id(machine, host.wipes)));
+        let was_member = memberships.has_member(NodeId(node_id_for(machine, host.wipe_count)));
         host.disk.wipe();
-        host.wipes += 1;
+        host.wipe_count += 1;
         host.damaged = false;
         // Founders (the initial members) are started with `--peers`, and other nodes with `--join`.
         // A founder that was removed also uses `--join`, because with `--peers` it might form a new
@@ -265,7 +269,7 @@ impl<A: App> World<A> {
         if !starts_as_founder && !matches!(host.flags, StartFlags::Join { .. }) {
             host.flags = StartFlags::Join { votes: true };
         }
-        self.restart(machine, down);
+        self.schedule_start(machine, down);
     }
 
     /// The current membership, according to the leader.

@@ -31,5 +31,5 @@ mod tasks;
 mod triggers;
 mod upkeep;
 
-pub(super) use checks_between_faults::Calm;
+pub(super) use checks_between_faults::CalmPeriod;
 pub(super) use final_checks::Recovery;

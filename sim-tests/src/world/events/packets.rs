@@ -53,7 +53,8 @@ impl<A: App> World<A> {
             if let Some(Packet::Frame { copy, from, to, .. }) = self.packets[number]
                 && is_lost(&mut self.rng, from, to)
             {
-                // The packet's arrival event stays in the queue and frees the slot when it fires.
+                // The packet's arrival event stays in the queue and frees this place in `packets`
+                // when it fires.
                 self.packets[number] = None;
                 self.emit(TraceEvent::Lost { copy: Some(copy), from, to, why: Loss::Reset });
             }

@@ -46,7 +46,7 @@ impl<A: App> World<A> {
                     Ok(Some((cluster, message)))
                         if cluster == running.cluster && message.to == host.id =>
                     {
-                        self.mark_arrival(sent, from, to, &message);
+                        self.record_arrival_coverage(sent, from, to, &message);
                         self.enqueue_message(copy, from, to, message);
                         return self.request_pass(to);
                     }
@@ -57,7 +57,8 @@ impl<A: App> World<A> {
             }
             Process::Running(_) => Loss::Full,
             Process::Forming(process) => {
-                // The sender believes that this node is a member of the sender's cluster.
+                // The sender believes that this node is a member of the sender's cluster. Tell the
+                // bootstrap about the sender.
                 let member = PeerSpec { name: None, address: from.address() };
                 process.bootstrap.record_caller(host.clock.read(self.now), member);
                 Loss::Down
@@ -72,7 +73,14 @@ impl<A: App> World<A> {
         self.emit(TraceEvent::Lost { copy: Some(copy), from, to, why });
     }
 
-    fn mark_arrival(&mut self, sent: Time, from: Machine, to: Machine, message: &Message) {
+    /// Records the coverage marks for a message that has just arrived.
+    fn record_arrival_coverage(
+        &mut self,
+        sent: Time,
+        from: Machine,
+        to: Machine,
+        message: &Message,
+    ) {
         let Some(running) = self.hosts[to].running() else { return };
         let is_vote = matches!(message.body, Body::VoteReply { granted: true });
         if is_vote && sent < running.started {
@@ -249,7 +257,7 @@ impl<A: App> World<A> {
         for (id, ready) in &work.reads {
             let running = self.hosts[machine].running_mut();
             if let Some(call) = running.and_then(|running| running.reads.remove(id)) {
-                self.step_call(call, CallInput::Barrier(*ready), None);
+                self.step_call(call, CallInput::ReadBarrier(*ready), None);
             }
         }
         for (_, result) in &work.membership_changes {
@@ -282,10 +290,10 @@ impl<A: App> World<A> {
     #[cold]
     fn begin_snapshot_jobs(&mut self, machine: Machine, work: &mut AppWork<A>) {
         if let Some(running) = self.hosts[machine].running_mut() {
-            let idle = running.read_jobs.is_empty();
+            let was_idle = running.read_jobs.is_empty();
             running.read_jobs.extend(work.chunks.drain(..).map(ReadJob::Chunk));
             running.read_jobs.extend(work.restore.take().map(ReadJob::Piece));
-            if idle && !running.read_jobs.is_empty() {
+            if was_idle && !running.read_jobs.is_empty() {
                 self.schedule_snapshot_read(machine);
             }
         }
@@ -323,7 +331,7 @@ impl<A: App> World<A> {
             }
             running.log.queued.push(write);
         }
-        self.run_log(machine);
+        self.run_log_thread(machine);
     }
 
     #[cold]
@@ -335,7 +343,7 @@ impl<A: App> World<A> {
             if succeeded {
                 self.marks.hit(Mark::TransferredBeforeStop);
             }
-            self.schedule_on(machine, Duration::ZERO, ProcessEvent::StopNode);
+            self.schedule_after(machine, Duration::ZERO, ProcessEvent::StopNode);
         }
     }
 
@@ -349,9 +357,10 @@ impl<A: App> World<A> {
         }
         running.leader = leader;
         let waiting = std::mem::take(&mut running.waiting_for_leader);
-        let (changed, same): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|it| it.1 != leader);
-        running.waiting_for_leader = same;
-        for (call, _) in changed {
+        let (to_resume, still_waiting): (Vec<_>, Vec<_>) =
+            waiting.into_iter().partition(|it| it.1 != leader);
+        running.waiting_for_leader = still_waiting;
+        for (call, _) in to_resume {
             self.step_call(call, CallInput::Waited, None);
         }
     }
@@ -384,7 +393,7 @@ impl<A: App> World<A> {
         {
             match event {
                 StateEvent::Applied { at, command, replies_digest, state_digest } => {
-                    self.machines_that_applied.insert(machine);
+                    self.machines_with_new_commands.insert(machine);
                     let command = &command;
                     let applied =
                         MachineEvent::Applied { at, command, replies_digest, state_digest };
@@ -402,6 +411,8 @@ impl<A: App> World<A> {
         }
     }
 
+    /// Updates the cluster's commit index and election count, and records role changes for
+    /// coverage.
     fn note_role(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let role = running.replica.raft().role_name();

@@ -14,28 +14,28 @@ use crate::world::{Phase, World};
 
 /// How long the operator waits for an answer, and how often the operator asks again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time limit for the moves that remain after the faults, as a number of protocol steps. Each
 /// step is allowed one election timeout plus one sync, which is about what a step takes on the
 /// slowest links. With the smallest batch sizes, the moves need hundreds of steps.
-const LAST_MOVES_STEPS_MAX: u32 = 1000;
+const REMAINING_MOVE_STEPS_MAX: u32 = 1000;
 
 impl<A: App> World<A> {
-    /// Whether every cluster knows which keys it owns. Client operations are skipped until then,
-    /// because a cluster without a shard map would also serve the keys of other clusters.
-    pub(in crate::world) fn clusters_know_their_keys(&self) -> bool {
-        self.plan.clusters == 1 || self.progress.iter().all(|cluster| cluster.knows_its_keys)
+    /// Whether every cluster has received its first shard map. Client operations are skipped until
+    /// then, because a cluster without a shard map would also serve the keys of other clusters.
+    pub(in crate::world) fn all_clusters_have_shard_map(&self) -> bool {
+        self.plan.clusters == 1 || self.progress.iter().all(|cluster| cluster.has_shard_map)
     }
 
-    /// Sends the shard map to a node of each cluster that does not know its keys yet.
+    /// Sends the shard map to a node of each cluster that has no map yet.
     pub(in crate::world) fn assign_keys(&mut self) {
         for cluster in self.plan.clusters() {
-            if self.progress[usize::from(cluster.0)].knows_its_keys {
+            if self.progress[usize::from(cluster.0)].has_shard_map {
                 continue;
             }
             let Some(request) = A::assign_keys(&self.plan, cluster) else {
-                self.progress[usize::from(cluster.0)].knows_its_keys = true;
+                self.progress[usize::from(cluster.0)].has_shard_map = true;
                 continue;
             };
             let nodes = self.plan.machines_of(cluster);
@@ -47,36 +47,36 @@ impl<A: App> World<A> {
                 self.begin_call(machine, request, deadline, 0, Caller::Operator(cluster));
             }
         }
-        if !self.clusters_know_their_keys() {
-            self.schedule(ASK_EVERY, Event::AssignKeys);
+        if !self.all_clusters_have_shard_map() {
+            self.schedule(RETRY_INTERVAL, Event::AssignKeys);
         }
     }
 
     /// Handles the answer of a cluster to the operator.
     pub(super) fn on_operator_answer(&mut self, cluster: Cluster, answer: &A::Answer) {
         if A::classify(answer) == AnswerKind::Answered {
-            self.progress[usize::from(cluster.0)].knows_its_keys = true;
+            self.progress[usize::from(cluster.0)].has_shard_map = true;
         }
     }
 
     /// The newest state that a running node of the cluster has.
     pub(super) fn newest_state(&self, cluster: Cluster) -> Option<&A::State> {
         let nodes = self.plan.machines_of(cluster).filter_map(|it| self.hosts[it].running());
-        let restored = nodes.filter(|node| !node.replica.is_restoring());
-        let newest = restored.max_by_key(|node| node.replica.applied())?;
+        let readable = nodes.filter(|node| !node.replica.is_restoring());
+        let newest = readable.max_by_key(|node| node.replica.applied())?;
         Some(newest.replica.state().inner())
     }
 
     /// Begins the last check, after all clusters have recovered: the remaining moves have to end.
-    pub(super) fn await_last_moves(&mut self) {
-        let step = self.plan.settings.election_timeout_min + self.plan.disk.sync_max;
-        self.phase = Phase::LastMoves(self.now + step * LAST_MOVES_STEPS_MAX);
+    pub(super) fn await_remaining_moves(&mut self) {
+        let step_time = self.plan.settings.election_timeout_min + self.plan.disk.sync_max;
+        self.phase = Phase::FinishingMoves(self.now + step_time * REMAINING_MOVE_STEPS_MAX);
         self.check_moves();
     }
 
     /// Ends the run as soon as no keys are left to move (rule I18).
     pub(in crate::world) fn check_moves(&mut self) {
-        let Phase::LastMoves(deadline) = self.phase else { return };
+        let Phase::FinishingMoves(deadline) = self.phase else { return };
         let has_operator = self.tasks.values().any(|task| task.leader.is_none());
         let states: Option<Vec<&A::State>> =
             self.plan.clusters().map(|cluster| self.newest_state(cluster)).collect();
@@ -95,7 +95,7 @@ impl<A: App> World<A> {
                 if !has_operator {
                     self.start_operator_task(MapChange::Limit(0));
                 }
-                self.schedule(ASK_EVERY, Event::CheckMoves);
+                self.schedule(RETRY_INTERVAL, Event::CheckMoves);
             }
         }
     }

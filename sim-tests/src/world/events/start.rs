@@ -25,7 +25,9 @@ use crate::world::World;
 use crate::world::host::{
     CandidateCluster, FormingProcess, Inbox, LogThread, Process, RunningNode, StartFlags,
 };
-use crate::world::node_config::{ALIAS_PREFIX, fresh_id, identity, raft_config, storage_options};
+use crate::world::node_config::{
+    ALIAS_PREFIX, identity, node_id_for, raft_config, storage_options,
+};
 use crate::world::queue::ProcessEvent;
 
 /// On average, one start in this many runs storage recovery twice and compares the results.
@@ -35,21 +37,21 @@ impl<A: App> World<A> {
     /// Starts a process, which begins to read its disk.
     pub(in crate::world) fn start(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        if host.is_up() || host.flags == StartFlags::Unused {
+        if host.is_up() || host.flags == StartFlags::NotStarted {
             return;
         }
         host.incarnation += 1;
         host.process = Process::Opening;
         let takes =
             host.rng.log_uniform_duration(Duration::from_micros(500), Duration::from_millis(20));
-        self.schedule_on(machine, takes, ProcessEvent::Opened);
+        self.schedule_after(machine, takes, ProcessEvent::Opened);
     }
 
     /// The process has read its data directory. If the directory belongs to a cluster, the node
     /// runs. Otherwise the process looks for its peers.
     pub(in crate::world) fn finish_opening(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        let dir = match host.open_dir(machine, fresh_id(machine, host.wipes)) {
+        let dir = match host.open_dir(machine, node_id_for(machine, host.wipe_count)) {
             Ok(dir) => dir,
             Err(error) => return self.exit(machine, Exit::because(&error)),
         };
@@ -65,7 +67,7 @@ impl<A: App> World<A> {
                 let members = self.plan.peers(machine).map(Machine::address).collect();
                 Bootstrap::join(me, to_specs(members), "simulated", now)
             }
-            StartFlags::Peers | StartFlags::Unused => {
+            StartFlags::Peers | StartFlags::NotStarted => {
                 Bootstrap::new(me, self.peer_list(machine), Duration::ZERO, "simulated", now)
             }
         };
@@ -75,7 +77,7 @@ impl<A: App> World<A> {
             decided: None,
             wake_at: Time::NEVER,
             candidate_cluster: CandidateCluster::default(),
-            asked_at: Time(0),
+            admission_requested_at: Time(0),
         };
         self.hosts[machine].process = Process::Forming(Box::new(forming));
         self.emit_on(machine, MachineEvent::Started { node: id, recovered: None });
@@ -99,13 +101,13 @@ impl<A: App> World<A> {
             self.marks.hit(Mark::IgnoredWrongSnapshot);
         }
         let snapshots = storage.snapshots().clone();
-        let found = recovered.clone();
+        let recovered_copy = recovered.clone();
         let settings = self.plan.settings_of(machine);
         let config = raft_config(&settings, id, seed);
         let waiting_max = settings.waiting_max as usize;
         let mut replica =
             Replica::new(config, recovered, ObservedState::default(), waiting_max, local);
-        replica.trace(self.traced);
+        replica.trace(self.is_traced);
         let running = RunningNode {
             replica,
             cluster: dir.meta().cluster.expect("the directory belongs to a cluster"),
@@ -131,21 +133,21 @@ impl<A: App> World<A> {
             waiting_for_leader: Vec::new(),
             leader: None,
             role: RoleName::Follower,
-            noted_membership: ((LogPosition::ORIGIN, Term(0)), false),
+            last_seen_membership: ((LogPosition::ORIGIN, Term(0)), false),
             restart_after: None,
             stop_deadline: None,
         };
         self.hosts[machine].process = Process::Running(Box::new(running));
-        if found.snapshot.is_some() {
+        if recovered_copy.snapshot.is_some() {
             self.marks.hit(Mark::RecoveredFromSnapshot);
         }
-        self.emit_on(machine, MachineEvent::Started { node: id, recovered: Some(&found) });
-        self.run_log(machine);
+        self.emit_on(machine, MachineEvent::Started { node: id, recovered: Some(&recovered_copy) });
+        self.run_log_thread(machine);
         self.run_pass(machine);
     }
 
-    /// Reads the log and the snapshots. `None` if the process has exited or an invariant was
-    /// violated.
+    /// Reads the log and the snapshots. Returns `None` if the process has exited or an invariant
+    /// was violated.
     fn recover(&mut self, machine: Machine, dir: &DataDir) -> Option<(Storage, Recovered)> {
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();

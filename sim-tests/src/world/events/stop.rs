@@ -19,7 +19,7 @@ use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine, Origin};
 use crate::world::World;
 use crate::world::host::Process;
-use crate::world::node_config::{fresh_id, storage_options};
+use crate::world::node_config::{node_id_for, storage_options};
 use crate::world::packet::Packet;
 use crate::world::queue::ProcessEvent;
 
@@ -30,9 +30,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<A: App> World<A> {
-    /// Starts the process of the machine again after this time.
-    pub(super) fn restart(&mut self, machine: Machine, after: Duration) {
-        self.schedule_on(machine, after, ProcessEvent::Start);
+    /// Schedules a start of the machine's process after this delay.
+    pub(super) fn schedule_start(&mut self, machine: Machine, after: Duration) {
+        self.schedule_after(machine, after, ProcessEvent::Start);
     }
 
     /// The node cannot go on: open requests end with an unknown outcome, then the process exits.
@@ -51,7 +51,7 @@ impl<A: App> World<A> {
     pub(super) fn stop(&mut self, machine: Machine, down: Duration) {
         let Some(running) = self.hosts[machine].running_mut() else {
             self.exit(machine, Exit::Stopped);
-            return self.restart(machine, down);
+            return self.schedule_start(machine, down);
         };
         if running.restart_after.replace(down).is_some() {
             return;
@@ -62,7 +62,7 @@ impl<A: App> World<A> {
             return self.stop_node(machine);
         }
         self.send_admin_request(machine, |id| Input::Transfer { id, to: None });
-        self.schedule_on(machine, TRANSFER_TIMEOUT, ProcessEvent::StopNode);
+        self.schedule_after(machine, TRANSFER_TIMEOUT, ProcessEvent::StopNode);
     }
 
     /// Begins or continues an orderly stop. The node takes no new requests, and exits when
@@ -73,9 +73,9 @@ impl<A: App> World<A> {
         match running.stop_deadline {
             None => {
                 running.stop_deadline = Some(now + STOP_TIMEOUT);
-                let drained = running.is_drained(local);
-                self.schedule_on(machine, STOP_TIMEOUT, ProcessEvent::StopNode);
-                if drained {
+                let is_drained_now = running.is_drained(local);
+                self.schedule_after(machine, STOP_TIMEOUT, ProcessEvent::StopNode);
+                if is_drained_now {
                     self.stop_replica(machine);
                 }
             }
@@ -89,16 +89,16 @@ impl<A: App> World<A> {
         let local = self.local_time(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
         running.replica.step(local, Input::Stop);
-        // The replica must also answer requests that come after `Stop`. Send it the queued requests
-        // and a few made-up ones.
+        // The replica must also answer requests that come after `Stop`. To test that, send it the
+        // queued requests and a few synthetic ones.
         let (id, deadline) = (AdminRequestId(running.next_id()), Time::NEVER);
-        let late = [
+        let late_requests = [
             Input::SnapshotNow { id },
             Input::Transfer { id, to: None },
             Input::Read { id: ReadId(running.next_id()), deadline },
             Input::Propose { id: ProposalId(running.next_id()), command: Bytes::new(), deadline },
         ];
-        for input in std::mem::take(&mut running.inbox.requests).into_iter().chain(late) {
+        for input in std::mem::take(&mut running.inbox.requests).into_iter().chain(late_requests) {
             running.replica.step(local, input);
         }
         let mut work = running.replica.take_work();
@@ -137,7 +137,7 @@ impl<A: App> World<A> {
         self.end_process(machine);
         self.hosts[machine].disk.end_processes();
         if let Some(down) = restart_after {
-            return self.restart(machine, down);
+            return self.schedule_start(machine, down);
         }
         if matches!(exit, Exit::Damage(_)) && wrong_file.is_none() {
             return self.maybe_replace_disk(machine);
@@ -146,7 +146,7 @@ impl<A: App> World<A> {
         if matches!(exit, Exit::Storage(_) | Exit::Restore(_)) {
             let rng = &mut self.hosts[machine].rng;
             let after = rng.uniform_duration(Duration::from_millis(200), Duration::from_secs(2));
-            self.restart(machine, after);
+            self.schedule_start(machine, after);
         }
     }
 
@@ -174,12 +174,12 @@ impl<A: App> World<A> {
         loss: CrashLoss,
     ) {
         let loss = match loss {
-            CrashLoss::Garbage if !self.may_damage(machine) => CrashLoss::Some,
+            CrashLoss::Garbage if !self.is_damage_allowed(machine) => CrashLoss::Some,
             loss => loss,
         };
         self.crash(machine, after_disk_ops, loss);
         self.hosts[machine].damaged |= loss == CrashLoss::Garbage;
-        self.restart(machine, down);
+        self.schedule_start(machine, down);
     }
 
     /// Crashes the process. Its storage calls in progress are cut off after `after_disk_ops` more
@@ -190,7 +190,7 @@ impl<A: App> World<A> {
         }
         self.counts.crashes += 1;
         self.run_storage_calls_partially(machine, after_disk_ops);
-        self.mark_crash(machine);
+        self.record_crash_coverage(machine);
         self.emit_on(machine, MachineEvent::Crashed);
         self.end_process(machine);
         self.hosts[machine].disk.crash(match loss {
@@ -204,13 +204,13 @@ impl<A: App> World<A> {
         let settings = &self.plan.settings;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(self.now);
-        let (seed, log_first) = (host.rng.bits(), host.rng.coin());
+        let (seed, runs_log_first) = (host.rng.bits(), host.rng.coin());
         host.disk.stop_after_ops(Some(u64::from(disk_ops)));
         // Errors do not matter: the process is gone before it could handle them.
         match &mut host.process {
             Process::Down => {}
             Process::Opening => {
-                if let Ok(dir) = host.open_dir(machine, fresh_id(machine, host.wipes))
+                if let Ok(dir) = host.open_dir(machine, node_id_for(machine, host.wipe_count))
                     && dir.meta().cluster.is_some()
                 {
                     let options = storage_options(settings, seed);
@@ -225,13 +225,13 @@ impl<A: App> World<A> {
             Process::Running(running) => {
                 let running = &mut **running;
                 let (log_writer, log) = (&mut running.log_writer, &mut running.log);
-                let mut run_log = || {
+                let mut run_log_thread = || {
                     if let Some(writes) = log.writing.take() {
                         let _ = log_writer.work(local, writes, false);
                     }
                 };
-                if log_first {
-                    run_log();
+                if runs_log_first {
+                    run_log_thread();
                 }
                 if let Some(job) = running.segment_job.take() {
                     let _ = job.run();
@@ -242,8 +242,8 @@ impl<A: App> World<A> {
                 if let Some(job) = &mut running.snapshot_job {
                     let _ = job.step(&running.snapshots);
                 }
-                if !log_first {
-                    run_log();
+                if !runs_log_first {
+                    run_log_thread();
                 }
             }
         }
@@ -254,7 +254,8 @@ impl<A: App> World<A> {
         }
     }
 
-    fn mark_crash(&mut self, machine: Machine) {
+    /// Records the coverage marks for the state in which the process crashes.
+    fn record_crash_coverage(&mut self, machine: Machine) {
         match &self.hosts[machine].process {
             Process::Opening => self.marks.hit(Mark::CrashInRecovery),
             Process::Forming(process) if process.decided.is_some() => {

@@ -19,7 +19,7 @@ use crate::world::host::ReadJob;
 use crate::world::queue::ProcessEvent;
 
 /// After finding the disk full, the log writer retries within this time.
-const LOG_RETRIES_WITHIN: Duration = Duration::from_secs(5);
+const LOG_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl<A: App> World<A> {
     /// Schedules the end of a disk call. The call does not end earlier if the disk becomes faster
@@ -28,11 +28,11 @@ impl<A: App> World<A> {
         let until = self.now + takes;
         let host = &mut self.hosts[machine];
         host.disk_busy_until = host.disk_busy_until.max(until);
-        self.schedule_on(machine, takes, event);
+        self.schedule_after(machine, takes, event);
     }
 
     /// Starts the next job of the log thread, if the thread is idle.
-    pub(super) fn run_log(&mut self, machine: Machine) {
+    pub(super) fn run_log_thread(&mut self, machine: Machine) {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let (local, clock) = (host.clock.read(now), host.clock);
@@ -50,9 +50,9 @@ impl<A: App> World<A> {
         self.begin_removal(machine);
         let host = &mut self.hosts[machine];
         let Some(running) = host.running_mut() else { return };
-        let due = running.log_writer.is_due(local);
+        let is_due_now = running.log_writer.is_due(local);
         let segment_job_ended = std::mem::take(&mut running.log.segment_job_ended);
-        if segment_job_ended || due || !running.log.queued.is_empty() {
+        if segment_job_ended || is_due_now || !running.log.queued.is_empty() {
             let writes = std::mem::take(&mut running.log.queued);
             let has_vote =
                 writes.iter().any(|it| it.hard_state.is_some_and(|it| it.vote.is_some()));
@@ -76,7 +76,7 @@ impl<A: App> World<A> {
             && running.log.wake_at.is_some_and(|at| at <= now)
         {
             running.log.wake_at = None;
-            self.run_log(machine);
+            self.run_log_thread(machine);
         }
     }
 
@@ -85,8 +85,8 @@ impl<A: App> World<A> {
         let now = self.now;
         let host = &mut self.hosts[machine];
         let local = host.clock.read(now);
-        let had_room = !host.faults.is_log_full()
-            && host.log_last_full_at.is_none_or(|at| at + LOG_RETRIES_WITHIN < now);
+        let log_has_room = !host.faults.is_log_full()
+            && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
         let Some(running) = host.running_mut() else { return };
         let writes = running.log.writing.take().expect("a log write is in progress");
@@ -95,10 +95,10 @@ impl<A: App> World<A> {
             Ok(result) => result,
             Err(error) => return self.fail(machine, Exit::because(&error)),
         };
-        if is_disk_full && had_room && result.written.is_some() {
+        if is_disk_full && log_has_room && result.written.is_some() {
             self.marks.hit(Mark::LogSyncedWithoutSnapshots);
         }
-        if had_room && has_writes && result.written.is_none() {
+        if log_has_room && has_writes && result.written.is_none() {
             let what = format!("{machine} waits for disk space although its log has room");
             return self.break_rule(Rule::I22, what);
         }
@@ -118,7 +118,7 @@ impl<A: App> World<A> {
             }
             self.emit_on(machine, MachineEvent::Persisted(&writes));
         }
-        self.run_log(machine);
+        self.run_log_thread(machine);
         if has_inputs {
             self.request_pass(machine);
         }
@@ -132,7 +132,7 @@ impl<A: App> World<A> {
         let job = running.segment_job.take().expect("a segment job is in progress");
         running.log_writer.adopt(local, job.run());
         running.log.segment_job_ended = true;
-        self.run_log(machine);
+        self.run_log_thread(machine);
     }
 
     /// Begins to remove files that are no longer needed, one job at a time.
@@ -156,9 +156,11 @@ impl<A: App> World<A> {
         self.begin_removal(machine);
     }
 
-    pub(super) fn schedule_snapshot_step(&mut self, machine: Machine, syncs: bool) {
+    /// Schedules the next step of writing a snapshot. If `needs_sync` is set, the step also takes
+    /// the time of a disk sync.
+    pub(super) fn schedule_snapshot_step(&mut self, machine: Machine, needs_sync: bool) {
         let host = &mut self.hosts[machine];
-        let sync = if syncs { host.disk.random_call_duration() } else { Duration::ZERO };
+        let sync = if needs_sync { host.disk.random_call_duration() } else { Duration::ZERO };
         let takes = sync
             + host.faults.disk_delay
             + host.rng.uniform_duration(Duration::from_micros(20), Duration::from_micros(400));
@@ -195,7 +197,7 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[machine];
         let takes = host.faults.disk_delay
             + host.rng.uniform_duration(Duration::from_micros(20), Duration::from_micros(400));
-        self.schedule_on(machine, takes, ProcessEvent::SnapshotRead);
+        self.schedule_after(machine, takes, ProcessEvent::SnapshotRead);
     }
 
     pub(in crate::world) fn finish_snapshot_read(&mut self, machine: Machine) {

@@ -39,7 +39,7 @@ impl<A: App> World<A> {
     /// An operator begins to change the shard map, provided that every cluster already has a map.
     pub(super) fn start_operator_task(&mut self, change: MapChange) {
         if 1 < self.plan.clusters
-            && self.clusters_know_their_keys()
+            && self.all_clusters_have_shard_map()
             && let Some(task) = A::operator_task(&self.plan, change)
         {
             self.await_result(ActiveTask::new(task, None), Duration::ZERO);
@@ -62,9 +62,9 @@ impl<A: App> World<A> {
         let input = std::mem::replace(&mut active.input, TaskInput::Failed);
         match (active.asked.take(), &input) {
             (Some(asked), TaskInput::Answered(it)) if A::classify(it) == AnswerKind::Answered => {
-                active.reliable.insert(asked);
+                active.responsive_machines.insert(asked);
             }
-            (Some(asked), _) => active.reliable.remove(asked),
+            (Some(asked), _) => active.responsive_machines.remove(asked),
             (None, _) => {}
         }
         let now = machine.map_or(self.now, |machine| self.local_time(machine));
@@ -86,7 +86,7 @@ impl<A: App> World<A> {
                 self.request_pass(machine);
             }
             TaskStep::Ask(cluster, request) => {
-                let to = self.machine_to_ask(cluster, active.reliable);
+                let to = self.machine_to_ask(cluster, active.responsive_machines);
                 active.asked = Some(to);
                 let id = self.await_result(active, timeout);
                 match machine {
@@ -114,7 +114,8 @@ impl<A: App> World<A> {
         self.schedule(Duration::ZERO, Event::Task(id));
     }
 
-    /// Lets a task wait for a result, for at most `timeout`. Returns the id of its step.
+    /// Lets a task wait for a result, for at most `timeout`. Returns the id under which the result
+    /// has to be delivered.
     fn await_result(&mut self, active: ActiveTask<A>, timeout: Duration) -> CallId {
         self.last_call.0 += 1;
         let id = self.last_call;
@@ -132,11 +133,11 @@ impl<A: App> World<A> {
         Some(Leadership { machine, incarnation: host.incarnation, term })
     }
 
-    /// Picks a machine of the cluster. Prefers one in `reliable`, the machines that answered when
-    /// the task last asked them. Otherwise picks at random.
-    fn machine_to_ask(&mut self, cluster: Cluster, reliable: MachineSet) -> Machine {
+    /// Picks a machine of the cluster. Prefers one in `responsive_machines`, the machines that
+    /// answered when the task last asked them. Otherwise picks at random.
+    fn machine_to_ask(&mut self, cluster: Cluster, responsive_machines: MachineSet) -> Machine {
         let machines: Vec<Machine> = self.plan.machines_of(cluster).collect();
-        let known = machines.iter().copied().find(|machine| reliable.contains(*machine));
+        let known = machines.iter().copied().find(|machine| responsive_machines.contains(*machine));
         known.unwrap_or_else(|| *self.rng.pick(&machines))
     }
 

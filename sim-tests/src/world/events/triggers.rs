@@ -18,7 +18,7 @@ use crate::world::host::{Host, Process, ReadJob, RunningNode};
 impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
     pub(in crate::world) fn fire_triggers(&mut self) {
-        let machines_that_applied = std::mem::take(&mut self.machines_that_applied);
+        let machines_with_new_commands = std::mem::take(&mut self.machines_with_new_commands);
         let mut next = 0;
         while let Some(&number) = self.triggers.get(next) {
             next += 1;
@@ -27,7 +27,7 @@ impl<A: App> World<A> {
                     (self.resolve_target(target).filter(|it| self.hosts[*it].is_at(moment)), effect)
                 }
                 Fault::DuringMove { step, role, effect, .. } => {
-                    (self.leader_in_move(machines_that_applied, step, role), effect)
+                    (self.leader_in_move(machines_with_new_commands, step, role), effect)
                 }
                 _ => continue,
             };
@@ -48,8 +48,9 @@ impl<A: App> World<A> {
                 }
                 TriggeredFault::Rot(rot) => self.inject_rot(machine, rot, FileKind::Snapshot),
                 TriggeredFault::Pause(lasts) => {
-                    // Count the pause as a fault, so that it ends a calm period even if it is over
-                    // before the next check (see `checks_between_faults.rs`).
+                    // `checks_between_faults.rs` expects a cluster to recover while this counter
+                    // does not change. Count the pause, or that check could miss a short one and
+                    // wrongly expect the recovery.
                     self.counts.faults += 1;
                     self.pause(machine, lasts);
                 }
@@ -57,8 +58,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Looks among the given machines for a leader whose state shows a move at `step`. Returns the
-    /// leader of the cluster that has `role` in that move.
+    /// Looks among the given machines for a leader whose state shows a slot move at `step`. Returns
+    /// the leader of the cluster that has `role` in that move.
     fn leader_in_move(&self, among: MachineSet, step: MoveStep, role: MoveRole) -> Option<Machine> {
         let mut leaders = among.iter().filter(|machine| self.leadership(*machine).is_some());
         leaders.find_map(|machine| {
@@ -82,17 +83,17 @@ impl<A: App> Host<A> {
 impl<A: App> RunningNode<A> {
     fn is_at(&self, moment: Moment) -> bool {
         let raft = self.replica.raft();
-        let (log, leads) = (raft.log(), raft.role_name() == RoleName::Leader);
+        let (log, is_leader) = (raft.log(), raft.role_name() == RoleName::Leader);
         match moment {
             Moment::Recovering | Moment::Forming => false,
             Moment::Campaigning => raft.role_name() == RoleName::Candidate,
-            Moment::JustElected => leads && log.term_at(log.durable()) != Some(raft.term()),
+            Moment::JustElected => is_leader && log.term_at(log.durable()) != Some(raft.term()),
             Moment::Synced => {
                 self.inbox.completions.iter().any(|it| matches!(it, Input::Persisted(_)))
             }
             Moment::Voting => {
-                let votes = |write: &Write| write.hard_state.is_some_and(|it| it.vote.is_some());
-                self.unsynced().any(votes)
+                let has_vote = |write: &Write| write.hard_state.is_some_and(|it| it.vote.is_some());
+                self.unsynced().any(has_vote)
             }
             Moment::Restoring => self.replica.is_restoring(),
             Moment::Snapshotting => self.snapshot_job.is_some(),
@@ -100,8 +101,9 @@ impl<A: App> RunningNode<A> {
                 matches!(it, SnapshotWrite::Chunk { offset: 1.., .. } | SnapshotWrite::Install(_))
             }),
             Moment::ChangingVoters => {
-                let changes = log.membership().is_joint() || log.previous_membership().is_joint();
-                leads && changes && !log.is_membership_committed()
+                let changes_voters =
+                    log.membership().is_joint() || log.previous_membership().is_joint();
+                is_leader && changes_voters && !log.is_membership_committed()
             }
             Moment::Sending => {
                 let is_later_chunk =

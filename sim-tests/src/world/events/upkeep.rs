@@ -1,5 +1,5 @@
 //! Lets each leader propose maintenance commands that no client requested, such as ending expired
-//! leases, and starts the tasks of new leaders.
+//! leases, and starts the background tasks (such as moving slots) of new leaders.
 
 use std::time::Duration;
 

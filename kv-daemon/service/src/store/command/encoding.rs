@@ -69,8 +69,8 @@ use crate::request::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
 use crate::store::query::{Query, SortBy};
 
 /// The first byte of a transaction. Older versions, in which an empty store was at revision 0,
-/// wrote 1 instead. Their logs are refused, because the compares in them would now give different
-/// results.
+/// wrote 1 instead. Logs written by those versions are refused, because their compares would now
+/// give different results.
 pub(crate) const TRANSACTION: u8 = 10;
 
 /// A range bound can be one byte longer than a key: "just after this key" is written as the key
@@ -133,11 +133,11 @@ impl Command {
             reader.varint("number of operations")?,
         ];
         // The counts may be corrupt, so reserve room for only a few items.
-        let room = |count: u64| count.min(4) as usize;
+        let capacity = |count: u64| count.min(4) as usize;
         let mut command = Command {
-            compares: Vec::with_capacity(room(compares)),
-            then: Vec::with_capacity(room(then)),
-            otherwise: Vec::with_capacity(room(otherwise)),
+            compares: Vec::with_capacity(capacity(compares)),
+            then: Vec::with_capacity(capacity(then)),
+            otherwise: Vec::with_capacity(capacity(otherwise)),
         };
         for _ in 0..compares {
             command.compares.push(Compare::decode(reader)?);
@@ -161,18 +161,18 @@ pub(super) fn encode_lists(
     const SHORT_BYTES_MAX: usize = 512;
     let size = 1 + lists_length(compares, then, otherwise);
     if size <= SHORT_BYTES_MAX {
-        let mut short = [0; SHORT_BYTES_MAX];
-        let mut unused = &mut short[..size];
-        unused.put_u8(TRANSACTION);
-        put_lists(&mut unused, compares, then, otherwise);
-        assert!(unused.is_empty(), "the size of a command is computed before it is encoded");
-        return buffer::from_slice(&short[..size]);
+        let mut stack_buffer = [0; SHORT_BYTES_MAX];
+        let mut unwritten = &mut stack_buffer[..size];
+        unwritten.put_u8(TRANSACTION);
+        put_lists(&mut unwritten, compares, then, otherwise);
+        assert!(unwritten.is_empty(), "the encoded command does not have the computed size");
+        return buffer::from_slice(&stack_buffer[..size]);
     }
-    let mut long = Vec::with_capacity(size);
-    long.put_u8(TRANSACTION);
-    put_lists(&mut long, compares, then, otherwise);
-    assert_eq!(long.len(), size, "the size of a command is computed before it is encoded");
-    buffer::from_vec(long)
+    let mut heap_buffer = Vec::with_capacity(size);
+    heap_buffer.put_u8(TRANSACTION);
+    put_lists(&mut heap_buffer, compares, then, otherwise);
+    assert_eq!(heap_buffer.len(), size, "the encoded command does not have the computed size");
+    buffer::from_vec(heap_buffer)
 }
 
 fn lists_length(compares: &[Compare], then: &[Operation], otherwise: &[Operation]) -> usize {
@@ -429,6 +429,7 @@ impl Operation {
 }
 
 impl Query {
+    /// The integer fields, in the order in which they are encoded.
     fn numbers(&self) -> [u64; 6] {
         let Query { revision, limit, created, modified, .. } = self;
         let revision = revision.map_or(0, |revision| revision.saturating_add(1));

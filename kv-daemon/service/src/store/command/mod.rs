@@ -177,15 +177,18 @@ pub enum Reply {
         /// The id of the lease.
         id: u64,
     },
-    /// Another command was carried out with the same retry key. Nothing was changed.
+    /// Another command was carried out with the same retry key (idempotency key). Nothing was
+    /// changed.
     RetryKeyReused,
-    /// There is no room to keep another answer for retries. Nothing was changed.
-    TooManyAnswers,
-    /// There are too many leases, or keys that expire. Nothing was changed.
+    /// The command has a retry key, but there is no room to keep another answer for retries.
+    /// Nothing was changed.
+    TooManyRetryKeys,
+    /// The store has too many leases or too many keys that expire. Nothing was changed.
     NoRoomForLeases,
     /// Old answers that were kept for retries were discarded.
-    Forgotten,
-    /// A copy-on-write clone of the store at this entry was saved for `take_checkpoint`.
+    AnswersForgotten,
+    /// A copy-on-write clone of the store at this entry was saved, so that the replicas can be
+    /// compared (`SharedStore::take_checkpoint`).
     Checkpoint,
     /// Old changes were discarded from the history.
     Compacted {
@@ -207,7 +210,8 @@ pub enum Reply {
     MapRefused(Box<MapRefused>),
     /// The state of a move after a step at its source; `None` if the source does not know the move.
     Export(Option<ExportState>),
-    /// The result of a step at the destination of a move, or of a `Drop` step.
+    /// The result of a step at the destination of a move, or of a step that drops the keys left
+    /// over from a move.
     Import {
         /// False if the step was repeated or came too late, or if there were no keys to drop.
         changed: bool,
@@ -319,8 +323,8 @@ impl Command {
     /// Checks a client's transaction against the limits that are the same on every node. `length`
     /// is the length of the encoded transaction.
     pub fn validate(&self, length: usize) -> Result<(), Reason> {
-        let measured = self.measure();
-        let size = length.max(measured.estimated_bytes) - measured.largest_value;
+        let sizes = self.measure();
+        let size = length.max(sizes.estimated_bytes) - sizes.largest_value;
         if TRANSACTION_BYTES_MAX < size {
             return Err(Reason::invalid(format!(
                 "a transaction may have at most 8 MiB, not counting its largest value; \
@@ -366,16 +370,17 @@ impl Command {
         ranges
     }
 
-    /// Whether the transaction may span several clusters. That is the case if the shard map lists
-    /// other clusters and `mixes_slots` is true. No cluster can execute such a transaction in one
-    /// step.
+    /// Whether the transaction might need keys of several clusters, so that no cluster can execute
+    /// it atomically. That is the case if the shard map lists other clusters, and the transaction
+    /// combines a range that can span several slots (groups of keys) with another compare or
+    /// operation.
     pub(crate) fn spans_clusters(&self, ownership: &Ownership) -> bool {
-        ownership.is_shared() && self.mixes_slots()
+        ownership.has_other_clusters() && self.combines_multi_slot_range()
     }
 
     /// Whether the transaction has a range that can span several slots, plus at least one other
     /// compare or operation.
-    pub(crate) fn mixes_slots(&self) -> bool {
+    pub(crate) fn combines_multi_slot_range(&self) -> bool {
         let mut routing_keys = Vec::new();
         self.add_routing_keys(&mut routing_keys);
         1 < routing_keys.len() && routing_keys.iter().any(Option::is_none)
@@ -385,7 +390,8 @@ impl Command {
         self.then.iter().chain(&self.otherwise)
     }
 
-    /// Adds the routing key of each compare and operation; `None` for a range without one.
+    /// Adds the routing key (the key that decides the slot) of each compare and operation; `None`
+    /// for a range that can span several slots.
     fn add_routing_keys<'a>(&'a self, routing_keys: &mut Vec<Option<&'a [u8]>>) {
         routing_keys.extend(self.compares.iter().map(|compare| compare.keys.routing_key()));
         for operation in self.operations() {
@@ -403,9 +409,9 @@ impl Command {
     }
 
     fn measure(&self) -> TransactionSize {
-        let own =
+        let overhead_bytes =
             OPERATION_BYTES_MIN * (self.compares.len() + self.then.len() + self.otherwise.len());
-        let mut sum = TransactionSize { estimated_bytes: own, largest_value: 0 };
+        let mut sum = TransactionSize { estimated_bytes: overhead_bytes, largest_value: 0 };
         for operation in self.operations() {
             let other = match operation {
                 Operation::Put { value, .. } | Operation::Rewrite { value: Some(value), .. } => {
@@ -431,7 +437,7 @@ impl Command {
         for list in [&self.then, &self.otherwise] {
             let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
             for operation in list {
-                let twice = match operation {
+                let duplicate_key = match operation {
                     Operation::Put { key, .. } | Operation::Rewrite { key, .. } => {
                         (!keys.insert(key)).then_some(key.as_ref())
                     }
@@ -452,7 +458,7 @@ impl Command {
                     | Operation::Expire { .. }
                     | Operation::Query(_) => None,
                 };
-                if let Some(key) = twice {
+                if let Some(key) = duplicate_key {
                     return Err(Reason::DuplicateKey { key: Bytes::copy_from_slice(key) });
                 }
             }

@@ -1,4 +1,4 @@
-//! The revisions at which slots arrived at this cluster or left it.
+//! The revisions at which slots (groups of keys) arrived at this cluster or left it.
 //!
 //! The history of a slot does not move with it: the source keeps the changes up to the revision at
 //! which it released the slot, and the destination begins at a higher revision. A watch that has
@@ -23,8 +23,8 @@ pub(crate) struct Boundaries {
     last: u64,
 }
 
-/// The most recent arrival and departure of one slot. Each has a revision of its own, at which no
-/// key changes.
+/// The most recent arrival and departure of one slot. Each of the two raises the store's revision
+/// without changing any key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Boundary {
     /// The revision of the previous owner when it released the slot; 0 if no arrival is recorded.
@@ -61,7 +61,7 @@ impl Boundaries {
 }
 
 impl Store {
-    /// The last moves of a key's slot.
+    /// The most recent arrival and departure of a key's slot.
     pub(crate) fn boundary_of(&self, key: &[u8]) -> Boundary {
         let slots = &self.moves.boundaries.slots;
         let ownership = self.ownership.as_ref().filter(|_| !slots.is_empty());
@@ -74,8 +74,8 @@ impl Store {
         revision < self.moves.boundaries.last && revision < self.last_move_of(key)
     }
 
-    /// The revision of the last move of any slot that can have keys in `range`. May be 0 if that
-    /// move is older than the history.
+    /// The revision of the last move of any slot that can have keys in `range`. The result can be 0
+    /// if that move is older than the history.
     pub(in crate::store) fn last_move_in(&self, range: &KeyRange) -> u64 {
         routing_key(range).map_or(self.moves.boundaries.last, |key| self.last_move_of(key))
     }

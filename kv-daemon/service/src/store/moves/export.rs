@@ -1,6 +1,7 @@
-//! The source cluster's side of a move, called an export. The source notes which keys of the moving
-//! slots change, and reads their data in pieces. At the end it either releases the slots, or
-//! cancels the move and keeps them.
+//! The source cluster's side of a move, called an export. A move transfers slots (groups of keys)
+//! to another cluster. The source notes which keys of those slots change, and reads their data in
+//! chunks called pieces. At the end the source either releases the slots, or cancels the move and
+//! keeps them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,8 +18,8 @@ use crate::store::ordered_map::OrderedMap;
 use crate::store::record::{COUNTER_MAX, Key, Stored};
 use crate::store::{Store, codec};
 
-/// How many keys or answers a piece contains at most. The destination needs about a millisecond to
-/// add that many.
+/// How many keys or answers (kept for retried writes) a piece contains at most. The destination
+/// needs about a millisecond to add that many.
 const PIECE_ITEMS_MAX: usize = 1000;
 
 /// The maximum number of keys or answers scanned for one piece. Most of them belong to slots that
@@ -28,9 +29,9 @@ const PIECE_VISITED_MAX: usize = 100_000;
 /// The size counted for each key of a piece, in addition to its name and its value.
 const RECORD_OVERHEAD_BYTES: usize = 20;
 
-/// An export is cancelled if it has noted more changed keys than the store's key count plus this
-/// number. That can only happen if many keys are created and deleted again while the move makes no
-/// progress.
+/// Bounds the memory for the list of changed keys. An export is cancelled if that list exceeds the
+/// number of keys in the store by more than this. The list includes deleted keys, so it gets that
+/// long only if many keys are created and deleted again while the move makes no progress.
 const EXTRA_CHANGES_MAX: usize = 1_000_000;
 
 /// The keys of an export that have changed since it began. Changes are numbered from 1, and each
@@ -40,10 +41,10 @@ const EXTRA_CHANGES_MAX: usize = 1_000_000;
 pub(super) struct ChangedKeys {
     /// The [`MoveId::number`] of the export.
     pub move_number: u64,
-    /// The XOR of two digests of the moving keys: the current one, and the one from when the export
-    /// began.
+    /// How the digest (checksum) of the moving keys has changed since the export began: the XOR of
+    /// the digest at that time and the current digest.
     digest_change: u64,
-    by_number: OrderedMap<u64, Key>,
+    key_by_number: OrderedMap<u64, Key>,
     numbers: OrderedMap<Key, u64>,
 }
 
@@ -53,13 +54,13 @@ type StoredChanges = (u64, u64, Vec<(u64, Key)>);
 impl ChangedKeys {
     fn insert(&mut self, number: u64, key: Key) {
         if let Some(earlier) = self.numbers.insert(key.clone(), number) {
-            self.by_number.remove(&earlier);
+            self.key_by_number.remove(&earlier);
         }
-        self.by_number.insert(number, key);
+        self.key_by_number.insert(number, key);
     }
 
     fn last_number(&self) -> u64 {
-        self.by_number.range_down(Bound::Unbounded::<&u64>).next().map_or(0, |(last, _)| *last)
+        self.key_by_number.range_down(Bound::Unbounded::<&u64>).next().map_or(0, |(last, _)| *last)
     }
 }
 
@@ -73,7 +74,7 @@ impl From<StoredChanges> for ChangedKeys {
 
 impl From<ChangedKeys> for StoredChanges {
     fn from(changed: ChangedKeys) -> StoredChanges {
-        let changes = changed.by_number.iter().map(|(number, key)| (*number, key.clone()));
+        let changes = changed.key_by_number.iter().map(|(number, key)| (*number, key.clone()));
         (changed.move_number, changed.digest_change, changes.collect())
     }
 }
@@ -87,21 +88,25 @@ impl Store {
     pub(super) fn apply_export(&mut self, id: &MoveId, step: ExportStep) {
         match step {
             ExportStep::Begin { slots, epoch } => {
-                let tied = self.slots_pinned_by_leases();
-                let lease_of = |slot| tied.get(&slot).copied();
+                let pinned_slots = self.slots_pinned_by_leases();
+                let lease_of = |slot| pinned_slots.get(&slot).copied();
                 self.change_ownership(None, |it| it.begin_export(id, &slots, epoch, lease_of));
                 if self.export_state(id).is_some_and(ExportState::is_open) {
-                    let nothing =
+                    let no_changes =
                         || ChangedKeys { move_number: id.number, ..ChangedKeys::default() };
-                    self.moves.changed.entry(id.to.clone()).or_insert_with(nothing);
+                    self.moves.changed.entry(id.to.clone()).or_insert_with(no_changes);
                 }
             }
             ExportStep::Freeze => {
-                // More keys may have been attached to a lease since the export began.
-                let (tied, slots) = (self.slots_pinned_by_leases(), self.exported_slots(id));
-                self.change_ownership(None, |it| match slots.iter().find_map(|it| tied.get(it)) {
-                    Some(lease) => it.cancel(id, CancelReason::Lease(*lease)),
-                    None => it.freeze(id),
+                // Check the leases again: since the export began, a lease might have gained a key
+                // that keeps one of the slots from moving.
+                let (pinned_slots, slots) =
+                    (self.slots_pinned_by_leases(), self.exported_slots(id));
+                self.change_ownership(None, |it| {
+                    match slots.iter().find_map(|it| pinned_slots.get(it)) {
+                        Some(lease) => it.cancel(id, CancelReason::Lease(*lease)),
+                        None => it.freeze(id),
+                    }
                 });
             }
             ExportStep::Release => {
@@ -144,8 +149,8 @@ impl Store {
         }
     }
 
-    /// Reads the piece of an open export that begins at `from`, with about `bytes_max` bytes or a
-    /// single larger record. `None` if the export is not open. When a piece reaches the last key,
+    /// Reads the piece that begins at `from`. It has about `bytes_max` bytes, or a single larger
+    /// record. `None` if the export is not open (in progress). When a piece reaches the last key,
     /// this method also scans the whole store to compute the digest.
     pub(crate) fn read_piece(&self, id: &MoveId, from: &Cursor, bytes_max: usize) -> Option<Bytes> {
         let state = self.export_state(id).filter(|state| state.is_open())?;
@@ -198,27 +203,31 @@ impl Store {
         Some(self.ownership.as_ref()?.shard_map().slot(lease.routing_key.as_ref()?.as_bytes()))
     }
 
-    /// The leases whose routing keys are in these slots, each with its number.
+    /// The leases that belong to these slots, each with its internal number (not its id). A lease
+    /// belongs to the slot of its routing key, which is the key that the client named when it
+    /// requested the lease.
     fn leases_in(&self, slots: &BTreeSet<Slot>) -> impl Iterator<Item = (u64, &Lease)> {
-        let is_in = |lease| self.slot_of_lease(lease).is_some_and(|slot| slots.contains(&slot));
-        self.leases.with_ids().filter(move |(_, lease)| is_in(lease))
+        let is_in_slots =
+            |lease| self.slot_of_lease(lease).is_some_and(|slot| slots.contains(&slot));
+        self.leases.client_leases().filter(move |(_, lease)| is_in_slots(lease))
     }
 
-    /// The slots that cannot move, each with the id of a lease that prevents it. A lease is renewed
-    /// in only one cluster, so all its keys must stay in that cluster. Therefore, if a lease has a
-    /// key outside the slot of its routing key, neither slot can move.
+    /// The slots that cannot move, each with the id of a lease that prevents the move. A lease is
+    /// renewed in only one cluster, so all its keys must stay in that cluster. Therefore, if a
+    /// lease has a key outside the slot of its routing key, neither slot can move.
     fn slots_pinned_by_leases(&self) -> BTreeMap<Slot, u64> {
-        let mut tied = BTreeMap::new();
-        let Some(ownership) = &self.ownership else { return tied };
-        for (number, lease) in self.leases.with_ids() {
-            let home = self.slot_of_lease(lease);
+        let mut pinned_slots = BTreeMap::new();
+        let Some(ownership) = &self.ownership else { return pinned_slots };
+        for (number, lease) in self.leases.client_leases() {
+            let lease_slot = self.slot_of_lease(lease);
             let slots =
                 self.leases.keys(number).map(|it| ownership.shard_map().slot(it.as_bytes()));
-            for slot in slots.filter(|slot| Some(*slot) != home) {
-                tied.extend(home.into_iter().chain([slot]).map(|slot| (slot, lease.id)));
+            for slot in slots.filter(|slot| Some(*slot) != lease_slot) {
+                pinned_slots
+                    .extend(lease_slot.into_iter().chain([slot]).map(|slot| (slot, lease.id)));
             }
         }
-        tied
+        pinned_slots
     }
 }
 
@@ -236,17 +245,18 @@ impl PieceReader<'_> {
     fn read_keys(&mut self, start: Bound<&Key>, changed: &ChangedKeys) -> Position {
         let (store, mut last) = (self.store, None);
         for (visited, (key, stored)) in store.map.range(start).enumerate() {
-            let is_added = visited < PIECE_VISITED_MAX
+            let is_handled = visited < PIECE_VISITED_MAX
                 && (!self.is_moving(key) || self.add_record(key, Some(stored)));
-            if !is_added && let Some(last) = last {
+            if !is_handled && let Some(last) = last {
                 return Position::AfterKey(Key::clone(last));
             }
             last = Some(key);
         }
-        // Compute the full digest now, while writes still run. The last piece is read while writes
-        // are blocked, and then only has to apply `digest_change` to it.
-        let moving = store.map.iter().filter(|(key, _)| self.is_moving(key));
-        let digest = moving.fold(0, |digest, (key, stored)| {
+        // The digest of all moving keys is slow to compute, so compute it now, while writes are
+        // still allowed. Writes are blocked when the last piece is read. At that point, one XOR
+        // with `digest_change` brings the digest up to date.
+        let moving_records = store.map.iter().filter(|(key, _)| self.is_moving(key));
+        let digest = moving_records.fold(0, |digest, (key, stored)| {
             digest ^ digest_of(key.as_bytes(), stored, store.own_ttl_ms(key.as_bytes()))
         });
         Position::Changes {
@@ -260,7 +270,7 @@ impl PieceReader<'_> {
     fn read_changes(&mut self, mut position: Position, changed: &ChangedKeys) -> Position {
         let Position::Changes { change, answer, .. } = &mut position else { return position };
         let (store, last_change, last_answer) = (self.store, *change, answer.clone());
-        for (number, key) in changed.by_number.range(Bound::Excluded(&last_change)) {
+        for (number, key) in changed.key_by_number.range(Bound::Excluded(&last_change)) {
             if !self.add_record(key, store.map.get(key)) {
                 return position;
             }

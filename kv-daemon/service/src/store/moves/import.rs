@@ -1,6 +1,7 @@
-//! The destination cluster's side of a move, called an import. The destination adds the pieces that
-//! the source sends. After the last piece, the import is "ready". At the end the destination either
-//! starts to serve the slots, or discards their keys.
+//! The destination cluster's side of a move, called an import. A move transfers slots (groups of
+//! keys) between clusters. The destination adds the pieces (chunks of data) that the source cluster
+//! sends. After the last piece, the import is "ready". At the end the destination either starts to
+//! serve the slots, or discards their keys.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,9 +21,9 @@ use crate::store::{Store, codec};
 
 /// The state of the import in progress. The imported keys themselves are in the store's map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Staged {
+pub(super) struct OpenImport {
     progress: ImportProgress,
-    /// The XOR of the digests of all keys imported so far.
+    /// The XOR of the digests (checksums) of all keys imported so far.
     digest: u64,
     /// The arriving leases. They are granted only when this cluster starts to serve the slots, so
     /// that they begin with their full time to live.
@@ -58,7 +59,8 @@ pub struct ImportTotals {
 pub enum ImportProblem {
     /// The source has cancelled the move.
     Cancelled(CancelReason),
-    /// The destination has reached its quota, or a limit for leases or answers.
+    /// The destination has reached its quota, or its limit for leases or for the answers that it
+    /// keeps for retries.
     NoRoom,
     /// A value is larger than the destination allows.
     TooLarge,
@@ -86,7 +88,7 @@ impl fmt::Display for ImportProblem {
     }
 }
 
-impl Staged {
+impl OpenImport {
     pub fn is_valid(&self) -> bool {
         self.leases.iter().all(is_valid_lease)
     }
@@ -110,19 +112,20 @@ impl Store {
         &self.moves.totals
     }
 
+    /// Returns whether the import was begun.
     pub(super) fn begin_import(&mut self, id: MoveId, slots: Vec<Slot>) -> bool {
         self.change_ownership(None, |ownership| ownership.begin_import(id, slots))
     }
 
-    /// Adds the next piece of the open import. Any other piece is ignored. If the piece cannot be
-    /// added, the import is discarded. That is safe without asking the source, because the source
-    /// releases the slots only after the last piece was added.
+    /// Adds the next piece of the open import. Any other piece is ignored, and the result is false.
+    /// If the piece cannot be added, the import is discarded. That is safe without asking the
+    /// source, because the source releases the slots only after the last piece was added.
     pub(super) fn stage(&mut self, id: &MoveId, bytes: &[u8], index: Index) -> bool {
         let Some(ownership) = self.ownership.clone() else { return false };
         if ownership.import().is_none_or(|import| import.id != *id || import.is_ready()) {
             return false;
         }
-        let is_moving = |key: &Key| ownership.state_of(key.as_bytes()) == SlotState::Importing;
+        let is_moving = |key: &Key| ownership.state_of_key(key.as_bytes()) == SlotState::Importing;
         let piece = codec::decode::<Piece>(bytes).ok().filter(|piece| piece.is_valid(is_moving));
         let Some(piece) = piece else { return self.discard(id, ImportProblem::Corrupt) };
         if piece.from != self.import_progress().next {
@@ -139,7 +142,7 @@ impl Store {
 
     fn add_piece(&mut self, piece: Piece, index: Index) -> Result<(), ImportProblem> {
         let Piece { next, revision, records, answers, is_up_to_date, ending, .. } = piece;
-        if self.leases.are_full() || !self.answers.has_room_for_copies() {
+        if self.leases.are_full() || !self.answers.has_room_for_imports() {
             return Err(ImportProblem::NoRoom);
         }
         self.moves.source_revision = self.moves.source_revision.max(revision);
@@ -154,17 +157,17 @@ impl Store {
             digest ^= record.map_or(0, |record| self.insert_hidden(key, record));
         }
         for (retry_key, answered) in answers {
-            self.answers.keep_copy(retry_key, answered, index);
+            self.answers.keep_imported(retry_key, answered, index);
         }
         let leases = ending.map(|ending| self.check_ending(ending, digest)).transpose()?;
         let (progress, leases) =
             (ImportProgress { next, is_up_to_date }, leases.unwrap_or_default());
-        self.moves.staged = Some(Arc::new(Staged { progress, digest, leases }));
+        self.moves.staged = Some(Arc::new(OpenImport { progress, digest, leases }));
         Ok(())
     }
 
     /// Adds a key that this cluster does not serve yet, and returns its digest. If the key has its
-    /// own time to live, that time restarts now, so the key never expires early.
+    /// own time to live, the countdown restarts now, so the key never expires early.
     fn insert_hidden(&mut self, key: Key, record: MovedRecord) -> u64 {
         let MovedRecord { mut stored, ttl_ms } = record;
         let digest = digest_of(key.as_bytes(), &stored, ttl_ms);
@@ -175,7 +178,7 @@ impl Store {
         }
         let key_length = key.as_bytes().len();
         self.bytes += (key_length + stored.value.len()) as u64;
-        // Only an invalid piece replaces a key. The digest will show that.
+        // Only an invalid piece replaces a key. The digest check after the last piece then fails.
         if let Some(replaced) = self.map.insert(key, stored) {
             self.bytes -= (key_length + replaced.value.len()) as u64;
         }
@@ -198,6 +201,8 @@ impl Store {
         if is_complete { Ok(ending.leases) } else { Err(ImportProblem::Corrupt) }
     }
 
+    /// Starts to serve the imported slots, and grants their leases. Returns false if the command
+    /// was repeated or came too late.
     pub(super) fn activate(&mut self, id: &MoveId, released_at: u64) -> bool {
         let staged = self.moves.staged.clone();
         let released_at = Some(released_at.min(MOVED_COUNTER_MAX));
@@ -205,8 +210,8 @@ impl Store {
             return false;
         }
         for (lease, keys) in staged.iter().flat_map(|staged| &staged.leases) {
-            let known = self.leases.number_of(lease.id);
-            let number = known.unwrap_or_else(|| self.leases.grant(lease.clone()));
+            let existing_number = self.leases.number_of(lease.id);
+            let number = existing_number.unwrap_or_else(|| self.leases.grant(lease.clone()));
             for key in keys {
                 self.leases.detach(key.as_bytes());
                 self.leases.attach(key.as_bytes(), number);
@@ -217,6 +222,7 @@ impl Store {
         true
     }
 
+    /// Gives up the import. Returns whether it was discarded.
     pub(super) fn discard(&mut self, id: &MoveId, problem: ImportProblem) -> bool {
         // Never discard a ready import unless the source has cancelled the move: the source may
         // already have released the slots. The leader that proposed the discard may not have known

@@ -1,10 +1,12 @@
-//! Moves the keys of slots from one cluster (the source) to another (the destination), together
-//! with their leases and the answers kept for retries. [`carp::moves`] has the rules for the steps,
-//! and [`crate::sharding`] decides when to take them. This module applies the steps to the store:
+//! Moves slots (groups of keys) from one cluster (the source) to another (the destination),
+//! together with their leases and the answers kept for retries. [`carp::moves`] has the rules for
+//! the steps, and [`crate::sharding`] decides when to take them. This module applies the steps to
+//! the store:
 //!
-//! - `export`: the source notes which keys change, and reads the data in pieces (`piece`).
-//! - `import`: the destination adds the pieces to its store, where they stay hidden until it serves
-//!   their slots.
+//! - `export`: the source notes which keys change, and reads the data in chunks called pieces
+//!   (`piece`).
+//! - `import`: the destination adds the pieces to its store, where the keys stay hidden until the
+//!   destination serves their slots.
 //! - `boundaries`: both clusters remember at which revision a slot arrived or left, because the
 //!   slot's history stays with the source.
 //!
@@ -29,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use self::boundaries::Boundaries;
 use self::export::ChangedKeys;
-use self::import::Staged;
+use self::import::OpenImport;
 pub use self::import::{ImportProblem, ImportProgress, ImportTotals};
 pub use self::piece::Cursor;
 use super::command::Reply;
@@ -47,7 +49,7 @@ const DROPPED_KEYS_MAX: usize = 500;
 /// How far the revision rises when a cluster takes over slots from a forgotten (permanently lost)
 /// cluster. That cluster's revision is unknown, so the jump must be large enough that no earlier
 /// condition or watch matches the new keys.
-const FORGOTTEN_REVISIONS: u64 = 1 << 32;
+const LOST_CLUSTER_REVISION_JUMP: u64 = 1 << 32;
 
 /// A step of a move, as an entry in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,7 +93,7 @@ pub(crate) struct Moves {
     /// The changes in the slots of each open export, by its destination.
     changed: BTreeMap<MemberId, ChangedKeys>,
     /// The state of the open import.
-    staged: Option<Arc<Staged>>,
+    staged: Option<Arc<OpenImport>>,
     /// The last key that [`MoveCommand::Drop`] has looked at.
     dropped_up_to: Option<Key>,
     pub boundaries: Boundaries,
@@ -165,7 +167,7 @@ impl Store {
 
     /// Replaces the ownership, and updates everything that depends on it. If slots arrive,
     /// `released_at` is the revision at which their source released them, or `None` if the source
-    /// was forgotten.
+    /// was removed from the map as permanently lost.
     pub(super) fn set_ownership(&mut self, next: Ownership, released_at: Option<u64>) {
         let before = self.ownership.replace(Arc::new(next));
         let next = self.ownership.clone().expect("it was just set");
@@ -181,13 +183,14 @@ impl Store {
                 self.moves.dropped_up_to = None;
             }
         }
-        // A cluster that gets its first map has no keys in the slots that it loses. If it has no
-        // history either, readers see no difference, so no departure is recorded.
+        // A cluster that gets its first map has no keys in the slots that the map gives to other
+        // clusters. If the cluster has no history either, readers see no difference, so no
+        // departure is recorded.
         if before.is_none() && self.history.len() == 0 {
             left.clear();
         }
         if !arrived.is_empty() {
-            let released_at = released_at.unwrap_or(self.revision + FORGOTTEN_REVISIONS);
+            let released_at = released_at.unwrap_or(self.revision + LOST_CLUSTER_REVISION_JUMP);
             self.revision = self.revision.max(released_at) + 1;
             self.moves.boundaries.add_arrival(&arrived, released_at, self.revision);
         }
@@ -204,7 +207,8 @@ impl Store {
         }
     }
 
-    /// Applies `change` to the ownership. Does nothing if the cluster has no shard map.
+    /// Applies `change` to the ownership; `released_at` is as for `set_ownership`. Does nothing if
+    /// the cluster has no shard map.
     fn change_ownership<T: Default>(
         &mut self,
         released_at: Option<u64>,
@@ -224,17 +228,17 @@ impl Store {
         };
         let after = self.moves.dropped_up_to.take();
         let keys = self.map.range(after.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
-        let mut outdated = Vec::new();
+        let mut to_drop = Vec::new();
         for (visited, (key, _)) in (1..).zip(keys) {
-            if ownership.state_of(key.as_bytes()) == SlotState::Dropping {
-                outdated.push(key.clone());
+            if ownership.state_of_key(key.as_bytes()) == SlotState::Dropping {
+                to_drop.push(key.clone());
             }
-            if visited == DROP_VISITED_MAX || outdated.len() == DROPPED_KEYS_MAX {
+            if visited == DROP_VISITED_MAX || to_drop.len() == DROPPED_KEYS_MAX {
                 self.moves.dropped_up_to = Some(key.clone());
                 break;
             }
         }
-        outdated.iter().for_each(|key| self.remove_hidden(key.as_bytes()));
+        to_drop.iter().for_each(|key| self.remove_hidden(key.as_bytes()));
         if self.moves.dropped_up_to.is_none() {
             self.change_ownership(None, Ownership::finish_dropping);
         }

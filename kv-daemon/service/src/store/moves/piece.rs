@@ -1,10 +1,11 @@
-//! The pieces in which the data of moving slots is sent, in the format of `store::codec`.
+//! When slots (groups of keys) move to another cluster, their data is sent in chunks called pieces.
+//! Pieces are encoded by `store::codec`.
 //!
 //! The first pieces contain all keys of the slots, in order. They are read at different times, so
 //! they do not form a consistent snapshot. The later pieces contain the keys that have changed
 //! since the move began, and the answers kept for retries. The last piece is read after the slots
-//! are frozen (closed to writes). Once the destination has applied it, both clusters have exactly
-//! the same data in these slots. A digest confirms that.
+//! are frozen (closed to writes). Once the destination has applied that piece, both clusters have
+//! exactly the same data in these slots. A digest (checksum) in the last piece confirms that.
 
 use std::hash::Hasher;
 
@@ -18,8 +19,8 @@ use crate::store::answers::{AnswerPosition, StoredAnswers, is_retry_key};
 use crate::store::leases::Lease;
 use crate::store::record::{COUNTER_MAX, Key, Stored};
 
-/// The largest revision or version that a source may supply. The destination keeps incrementing
-/// these counters, and they must stay within what a snapshot can hold.
+/// The largest revision or version that is accepted from a source. The destination keeps
+/// incrementing these counters, and they must stay within what a snapshot can hold.
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
 
 /// A position in the data of a move, at which a piece begins. The default is the beginning.
@@ -34,7 +35,7 @@ pub(super) enum Position {
     AfterKey(Key),
     /// All keys have been sent once.
     Changes {
-        /// The number of the last change that was sent.
+        /// The number (in the source's `ChangedKeys`) of the last change that was sent.
         change: u64,
         /// How far the source has scanned the answers that it keeps for retries.
         answer: Option<AnswerPosition>,
@@ -70,15 +71,15 @@ pub(super) struct MovedRecord {
 /// The extra data in the last piece, which is read while the slots are frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Ending {
-    /// The slots that move, each with its slot epoch.
+    /// The slots that move, each with its slot epoch (the version of its ownership).
     pub slots: Vec<(Slot, u32)>,
     pub leases: Vec<MovedLease>,
     /// The XOR of the [`Store::digest_of_key`] of all keys in the slots.
     pub digest: u64,
 }
 
-/// A lease and the keys attached to it. Its id is never 0: that id stands for the time to live of a
-/// single key, which is sent in [`MovedRecord`].
+/// A lease and the keys attached to it. The lease's id is never 0. Id 0 stands for the time to live
+/// of a single key, and such a time to live is sent in [`MovedRecord`] instead.
 pub(super) type MovedLease = (Lease, Vec<Key>);
 
 impl Cursor {
@@ -100,7 +101,7 @@ impl Piece {
         let mut leases = self.ending.iter().flat_map(|ending| &ending.leases);
         self.revision <= MOVED_COUNTER_MAX
             && self.records.iter().all(|(key, record)| {
-                is_key(key) && is_moving(key) && record.as_ref().is_none_or(is_valid)
+                is_valid_key(key) && is_moving(key) && record.as_ref().is_none_or(is_valid)
             })
             && self.answers.iter().all(|(retry_key, _)| is_retry_key(retry_key))
             && leases.all(|lease| is_valid_lease(lease) && lease.1.iter().all(&is_moving))
@@ -108,10 +109,10 @@ impl Piece {
 }
 
 pub(super) fn is_valid_lease((lease, keys): &MovedLease) -> bool {
-    lease.id != 0 && TTL_MS_RANGE.contains(&lease.ttl_ms) && keys.iter().all(is_key)
+    lease.id != 0 && TTL_MS_RANGE.contains(&lease.ttl_ms) && keys.iter().all(is_valid_key)
 }
 
-fn is_key(key: &Key) -> bool {
+fn is_valid_key(key: &Key) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.as_bytes().len())
 }
 

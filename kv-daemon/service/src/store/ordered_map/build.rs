@@ -11,6 +11,7 @@ use super::{Inner, Leaf, Node, OrderedMap};
 pub struct Builder<K, V, const WIDTH: usize = 32> {
     /// The finished leaves, each with its first key.
     leaves: Vec<(K, Node<K, V, WIDTH>)>,
+    /// The leaf that is being filled.
     entries: Leaf<K, V, WIDTH>,
 }
 

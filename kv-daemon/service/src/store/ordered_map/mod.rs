@@ -63,8 +63,8 @@ type Leaf<K, V, const WIDTH: usize> = ArrayVec<(K, V), WIDTH>;
 /// An inner node has one separator less than it has children.
 #[derive(Clone)]
 struct Inner<K, V, const WIDTH: usize> {
-    /// Separator `i` is above all keys of child `i`, and at or below all keys of child `i + 1`. Its
-    /// key may have been removed from the map.
+    /// Separator `i` is above all keys of child `i`, and at or below all keys of child `i + 1`. A
+    /// separator need not be a key that is still in the map.
     separators: ArrayVec<K, WIDTH>,
     children: ArrayVec<Node<K, V, WIDTH>, WIDTH>,
 }
@@ -128,10 +128,10 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     /// Sets the value of a key. Returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.root.width() == WIDTH {
-            let mut above = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
-            above.children.push(mem::take(&mut self.root));
-            above.split(0, &key, true);
-            self.root = Node::Inner(Arc::new(above));
+            let mut new_root = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
+            new_root.children.push(mem::take(&mut self.root));
+            new_root.split(0, &key, true);
+            self.root = Node::Inner(Arc::new(new_root));
         }
         // Every node on the way down has free space when it is reached, so if one of its children
         // is split, there is space for the new child.
@@ -195,12 +195,13 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
         self.split(at, key, on_right_edge && at == last);
     }
 
-    /// Splits the full child `at`, into which `key` is about to be inserted.
+    /// Splits the full child `at`, into which `key` is about to be inserted. `on_right_edge` says
+    /// whether that child is the last node of its level.
     fn split(&mut self, at: usize, key: &K, on_right_edge: bool) {
         let (separator, right) = match &mut self.children[at] {
             Node::Leaf(entries) => {
-                let in_order = entries.last().is_some_and(|(last, _)| last < key);
-                if on_right_edge && in_order {
+                let is_after_last = entries.last().is_some_and(|(last, _)| last < key);
+                if on_right_edge && is_after_last {
                     // For ascending keys, the full leaf stays full and the new one starts empty.
                     (key.clone(), Node::default())
                 } else {
@@ -268,7 +269,8 @@ impl<K, V, const WIDTH: usize> Node<K, V, WIDTH> {
     }
 }
 
-/// Like `Arc::make_mut`, but copies only the used part of a shared leaf, and only once.
+/// Like `Arc::make_mut`, but copies only the used part of a shared leaf, directly into the new
+/// allocation.
 fn unshare<T: Clone, const WIDTH: usize>(
     leaf: &mut Arc<ArrayVec<T, WIDTH>>,
 ) -> &mut ArrayVec<T, WIDTH> {

@@ -39,7 +39,8 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         }
     }
 
-    /// Replaces a root that has a single child by that child. No other node can be left with one.
+    /// Replaces a root that has a single child by that child. Only the root can be left with a
+    /// single child.
     fn collapse_root(&mut self) {
         if let Node::Inner(inner) = &self.root
             && let [only] = inner.children.as_slice()

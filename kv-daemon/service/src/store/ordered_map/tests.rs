@@ -81,7 +81,7 @@ proptest! {
                 }
                 Step::View => views.push((tree.clone(), model.clone())),
             }
-            check(&tree);
+            check_invariants(&tree);
             prop_assert_eq!(tree.len(), model.len());
             prop_assert_eq!(tree.first(), model.first_key_value());
         }
@@ -114,13 +114,13 @@ proptest! {
     /// same way.
     #[test]
     fn a_built_map_equals_an_inserted_one(count in 0..1500_u16, removed in vec(0..1500_u16, 0..200)) {
-        let (mut built, mut inserted) = (built::<8>(count), NarrowMap::default());
+        let (mut built, mut inserted) = (build_map::<8>(count), NarrowMap::default());
         (0..count).for_each(|key| _ = inserted.insert(key, u32::from(key)));
-        check(&built);
+        check_invariants(&built);
         prop_assert_eq!(&built, &inserted);
         for key in removed {
             prop_assert_eq!(built.remove(&key), inserted.remove(&key));
-            check(&built);
+            check_invariants(&built);
         }
         prop_assert_eq!(&built, &inserted);
     }
@@ -145,14 +145,14 @@ fn keys_in_any_other_order_leave_leaves_about_four_fifths_full() {
     for (name, key) in orders {
         let mut tree = OrderedMap::<u16, u32>::default();
         (0..10_000).for_each(|number| _ = tree.insert(key(number), 0));
-        check(&tree);
+        check_invariants(&tree);
         assert!(0.8 < fullness(&tree), "{name}: {}", fullness(&tree));
     }
 }
 
 #[test]
 fn a_built_map_has_full_leaves() {
-    assert!(0.99 < fullness(&built::<32>(10_000)));
+    assert!(0.99 < fullness(&build_map::<32>(10_000)));
 }
 
 /// Removing all keys merges nodes until one empty leaf is left.
@@ -160,12 +160,12 @@ fn a_built_map_has_full_leaves() {
 fn removing_all_keys_leaves_one_empty_leaf() {
     let orders: [fn(u16) -> u16; 3] = [|key| key, |key| 4999 - key, |key| key * 3 % 5000];
     for order in orders {
-        let mut tree = built::<6>(5000);
+        let mut tree = build_map::<6>(5000);
         for key in (0..5000).map(order) {
             assert_eq!(tree.remove(&key), Some(u32::from(key)));
             assert_eq!(tree.remove(&key), None);
         }
-        check(&tree);
+        check_invariants(&tree);
         assert_eq!((tree.len(), tree.iter().next(), leaves(&tree).len()), (0, None, 1));
     }
 }
@@ -173,7 +173,7 @@ fn removing_all_keys_leaves_one_empty_leaf() {
 /// Changing one key must not copy the whole store.
 #[test]
 fn a_change_copies_only_the_path_to_it() {
-    let mut tree = built::<32>(10_000);
+    let mut tree = build_map::<32>(10_000);
     let view = tree.clone();
     tree.remove(&60_000);
     assert!(
@@ -185,7 +185,7 @@ fn a_change_copies_only_the_path_to_it() {
     assert_eq!((tree.get(&5000), view.get(&5000)), (Some(&7), Some(&5000)));
 }
 
-fn built<const WIDTH: usize>(count: u16) -> OrderedMap<u16, u32, WIDTH> {
+fn build_map<const WIDTH: usize>(count: u16) -> OrderedMap<u16, u32, WIDTH> {
     let mut builder = Builder::new();
     (0..count).for_each(|key| builder.push(key, u32::from(key)));
     builder.finish()
@@ -226,7 +226,7 @@ fn walk<'a, const WIDTH: usize>(
 }
 
 /// Checks the rules that are listed in `mod.rs`.
-fn check<const WIDTH: usize>(tree: &OrderedMap<u16, u32, WIDTH>) {
+fn check_invariants<const WIDTH: usize>(tree: &OrderedMap<u16, u32, WIDTH>) {
     check_node::<WIDTH>(&tree.root, (None, None), true, true);
     assert!(tree.keys().is_sorted_by(|a, b| a < b), "keys must be in strictly ascending order");
     assert_eq!(tree.iter().count(), tree.len());
@@ -243,7 +243,7 @@ fn check_node<const WIDTH: usize>(
     match node {
         Node::Leaf(entries) => {
             assert!(entries.len() <= WIDTH && (may_be_sparse || width_min(WIDTH) <= entries.len()));
-            assert!(is_root || !entries.is_empty(), "a leaf is not empty");
+            assert!(is_root || !entries.is_empty(), "a leaf other than the root is empty");
             let is_inside =
                 |key| low.is_none_or(|low| low <= key) && high.is_none_or(|it| key < it);
             assert!(

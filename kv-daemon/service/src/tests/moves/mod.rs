@@ -1,7 +1,7 @@
-//! Tests of moving slots. Three clusters, `a`, `b` and `c`, share a shard map of 4 slots. Each has
-//! a real store and a real importer, which moves slots to its cluster. At first `a` owns all slots.
-//! Time passes only when a test says so or an importer waits. After every command, the store has to
-//! be restorable from its snapshot.
+//! Tests of moving slots (groups of keys) between clusters. Three clusters, `a`, `b` and `c`, share
+//! a shard map of 4 slots. Each has a real store and a real importer, which fetches slots from the
+//! other clusters. At first `a` owns all slots. Time passes only when a test says so or an importer
+//! waits. After every command, the store has to be restorable from its snapshot.
 
 mod model;
 mod scenarios;
@@ -34,6 +34,7 @@ const SIZES: Sizes = Sizes { slots_per_move: 2, piece_bytes: 80 };
 /// A cluster, represented by its leader alone.
 struct Cluster {
     store: SharedStore,
+    /// The index of the last log entry that was applied.
     index: usize,
     importer: Importer,
     /// The result of the importer's last step.
@@ -57,6 +58,7 @@ impl Clusters {
         Clusters { all, now: Time::default() }
     }
 
+    /// A clone of a cluster's store. Here and below, `who` is the cluster's index in `NAMES`.
     fn view(&self, who: usize) -> Store {
         self.all[who].store.view()
     }
@@ -66,7 +68,7 @@ impl Clusters {
     }
 
     fn state(&self, who: usize, key: &str) -> SlotState {
-        self.view(who).ownership().unwrap().state_of(key.as_bytes())
+        self.view(who).ownership().unwrap().state_of_key(key.as_bytes())
     }
 
     /// The cluster that serves a key. Checks that no other cluster serves it too.
@@ -187,8 +189,8 @@ impl Clusters {
             }
             let is_idle = |who| {
                 let ownership = self.view(who).ownership().unwrap().clone();
-                let resting = [SlotState::Serving, SlotState::Elsewhere];
-                resting.map(|state| ownership.count(state)).iter().sum::<usize>() == 4
+                let idle_states = [SlotState::Serving, SlotState::Elsewhere];
+                idle_states.map(|state| ownership.count(state)).iter().sum::<usize>() == 4
             };
             if self.map(A).slots_left() == 0 && (0..3).all(is_idle) {
                 return;

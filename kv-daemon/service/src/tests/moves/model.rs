@@ -17,9 +17,9 @@ struct Model {
     clusters: Clusters,
     /// The reference: a single store. Each write that any cluster accepts is applied to it exactly
     /// once.
-    single: Store,
+    reference: Store,
     /// The writes with a retry key, each with its tag and its first reply.
-    answered: Vec<(usize, Bytes, Reply)>,
+    retryable_writes: Vec<(usize, Bytes, Reply)>,
     /// Every step that an importer has decided on, with its cluster. The test may repeat these
     /// steps at any time.
     steps: Vec<(usize, Step)>,
@@ -49,7 +49,7 @@ impl Model {
             10..=11 => encoded(&delete(&key)),
             _ => encoded(&put(&key, &value)),
         };
-        let (plain, retry_key) = (command.clone(), bytes(&self.answered.len().to_string()));
+        let (plain, retry_key) = (command.clone(), bytes(&self.retryable_writes.len().to_string()));
         if number.is_multiple_of(5) {
             command = encode_with_retry_key(&retry_key, &plain, KeepValues::Yes);
         }
@@ -61,9 +61,9 @@ impl Model {
             let reply = self.clusters.apply(who, &command);
             assert_eq!(matches!(reply, Reply::WrongCluster(_)), !is_writable, "{reply:?}");
             let is_kept = self.clusters.view(who).answers.contains(&retry_key);
-            self.answered.extend(is_kept.then(|| (tag, command.clone(), reply)));
+            self.retryable_writes.extend(is_kept.then(|| (tag, command.clone(), reply)));
             if is_writable {
-                self.apply_to_single(tag, &plain);
+                self.apply_to_reference(tag, &plain);
             }
         }
     }
@@ -82,19 +82,21 @@ impl Model {
         for who in 0..3 {
             self.clusters.apply(who, &end(&self.clusters.view(who), 1));
             if matches!(self.clusters.state(who, &key), SlotState::Serving | SlotState::Exporting) {
-                self.apply_to_single(tag, &end(&self.single, 0));
+                self.apply_to_reference(tag, &end(&self.reference, 0));
             }
         }
     }
 
-    fn apply_to_single(&mut self, tag: usize, command: &Bytes) {
-        let mut watch = watch_from(TAGS[tag], self.single.revision() + 1);
-        self.single.apply(command);
-        self.watches[tag].2.extend(watch.read_view(&self.single).unwrap());
+    fn apply_to_reference(&mut self, tag: usize, command: &Bytes) {
+        let mut watch = watch_from(TAGS[tag], self.reference.revision() + 1);
+        self.reference.apply(command);
+        self.watches[tag].2.extend(watch.read_view(&self.reference).unwrap());
     }
 
     fn retry(&mut self, number: usize) {
-        let Some((tag, command, reply)) = self.answered.iter().cycle().nth(number) else { return };
+        let Some((tag, command, reply)) = self.retryable_writes.iter().cycle().nth(number) else {
+            return;
+        };
         if let Some(owner) = self.clusters.owner(TAGS[*tag]) {
             assert_eq!(self.clusters.apply(owner, command), *reply);
         }
@@ -108,7 +110,7 @@ impl Model {
         match (watch.read_view(&self.clusters.view(*who)), owner) {
             (Ok(events), _) => {
                 for event in events {
-                    let next = expected.pop_front().expect("no event is repeated");
+                    let next = expected.pop_front().expect("the watch returned an extra event");
                     assert_eq!(
                         (event.key, content(event.record)),
                         (next.key, content(next.record))
@@ -125,6 +127,8 @@ impl Model {
         }
     }
 
+    /// Carries out one random event. `kind` (0 to 99) selects the action, `who` the cluster, and
+    /// `number` all other choices.
     fn event(&mut self, kind: u8, who: usize, number: usize) {
         let (clusters, name, tag) = (&mut self.clusters, id(NAMES[who]), number / 16 % TAGS.len());
         match kind {
@@ -162,6 +166,7 @@ impl Model {
                     if !matches!(step, Step::Wait(_)) {
                         self.steps.push((who, step.clone()));
                     }
+                    // Now and then a step is lost, and the importer is told that it failed.
                     if !number.is_multiple_of(31) {
                         clusters.all[who].input = clusters.carry_out(who, step);
                     }
@@ -175,7 +180,7 @@ impl Model {
         for (lease, tag) in (1..).zip(TAGS) {
             let Some(owner) = self.clusters.owner(tag) else { continue };
             let store = self.clusters.view(owner);
-            assert_eq!(store.lease(lease), self.single.lease(lease));
+            assert_eq!(store.lease(lease), self.reference.lease(lease));
             for key in (0..3).map(|number| format!("{tag}{number}")) {
                 let record = self.clusters.record(owner, &key);
                 if let Some(Record { mod_revision, .. }) = record {
@@ -184,8 +189,8 @@ impl Model {
                     counts[owner] += 1;
                 }
                 let key = key.as_bytes();
-                assert_eq!(content(record), content(self.single.get(key).unwrap()));
-                assert_eq!(store.lease_of(key), self.single.lease_of(key));
+                assert_eq!(content(record), content(self.reference.get(key).unwrap()));
+                assert_eq!(store.lease_of(key), self.reference.lease_of(key));
             }
         }
         for shape in [ListShape::Count, ListShape::Keys] {
@@ -204,8 +209,8 @@ proptest! {
     ) {
         let mut model = Model {
             clusters: Clusters::new(),
-            single: Store::default(),
-            answered: Vec::new(),
+            reference: Store::default(),
+            retryable_writes: Vec::new(),
             steps: Vec::new(),
             watches: TAGS.map(|tag| (watch_from(tag, 1), A, VecDeque::new())),
             revisions: BTreeMap::new(),
@@ -216,10 +221,10 @@ proptest! {
             model.check();
         }
         model.clusters.finish();
-        (0..model.answered.len()).for_each(|number| model.retry(number));
+        (0..model.retryable_writes.len()).for_each(|number| model.retry(number));
         (0..15).for_each(|number| model.read_watch(number % TAGS.len()));
         model.check();
         let used_bytes: u64 = (0..3).map(|who| model.clusters.view(who).used_bytes()).sum();
-        prop_assert_eq!(model.single.used_bytes(), used_bytes, "nothing is left over");
+        prop_assert_eq!(model.reference.used_bytes(), used_bytes, "the moves left data behind");
     }
 }

@@ -47,10 +47,11 @@ impl Clusters {
             self.step(B);
             self.view(B).import_totals().problem.clone()
         });
-        problem.expect("a move fails").1
+        problem.expect("no move failed within 100 steps").1
     }
 
-    /// Runs the importer of `b` until it wants to propose a piece, and returns that command.
+    /// Runs the importer of `b` until it wants to propose a piece (a batch of copied keys), and
+    /// returns that command.
     fn next_piece(&mut self) -> Bytes {
         while !matches!(self.all[B].input, Input::Answered(ShardAnswer::Piece(_))) {
             self.step(B);
@@ -95,14 +96,14 @@ fn a_key_keeps_its_record_and_its_next_revision_is_higher() {
 fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
     let (mut clusters, key) = start_move();
     let both = put_all([key.clone(), tag_in(&clusters, SlotState::Elsewhere)]);
-    let once = encode_with_retry_key(&bytes("retry"), &both, KeepValues::Yes);
-    let reply = clusters.apply(A, &once);
+    let keyed_command = encode_with_retry_key(&bytes("retry"), &both, KeepValues::Yes);
+    let reply = clusters.apply(A, &keyed_command);
     clusters.import_until(B, &key, SlotState::Serving);
-    assert_eq!(clusters.apply(B, &once), reply);
+    assert_eq!(clusters.apply(B, &keyed_command), reply);
     // A cluster that does not have the saved answer must not reply that the keys are in several
     // clusters: the client would conclude that the transaction was not applied.
     (0..2).for_each(|_| [A, 2].into_iter().for_each(|who| clusters.sync_map(who)));
-    assert_eq!(clusters.apply(2, &once), Reply::WrongCluster(WrongCluster::Elsewhere));
+    assert_eq!(clusters.apply(2, &keyed_command), Reply::WrongCluster(WrongCluster::Elsewhere));
 }
 
 #[test]
@@ -119,7 +120,7 @@ fn an_old_leader_neither_adds_a_piece_again_nor_discards_an_import_that_is_ready
 }
 
 #[test]
-fn dropping_begins_again_at_the_first_key_when_more_slots_have_left() {
+fn dropping_restarts_at_the_first_key_when_more_slots_move_away() {
     let (mut clusters, key) = start_move();
     let other = tag_in(&clusters, SlotState::Elsewhere);
     clusters
@@ -155,16 +156,17 @@ fn a_read_at_a_revision_before_a_move_is_refused() {
     let (mut clusters, key) = start_move();
     let other = tag_in(&clusters, SlotState::Elsewhere);
     clusters.import_until(B, &key, SlotState::Serving);
-    let (left, arrived) = (clusters.view(A).revision(), clusters.view(B).revision());
+    let (left_at, arrived_at) = (clusters.view(A).revision(), clusters.view(B).revision());
     clusters.put(B, &key, "2");
     let (a, b, all) = (clusters.view(A), clusters.view(B), ListQuery::default());
-    assert_eq!(b.get_at(key.as_bytes(), arrived).unwrap().unwrap().value, "1");
-    assert_eq!(b.get_at(key.as_bytes(), arrived - 1), Err(Compacted { oldest: arrived }));
-    assert_eq!(a.list_at(&all, left - 1), Err(Compacted { oldest: left }));
+    assert_eq!(b.get_at(key.as_bytes(), arrived_at).unwrap().unwrap().value, "1");
+    assert_eq!(b.get_at(key.as_bytes(), arrived_at - 1), Err(Compacted { oldest: arrived_at }));
+    assert_eq!(a.list_at(&all, left_at - 1), Err(Compacted { oldest: left_at }));
     assert_eq!(a.get_at(other.as_bytes(), 1), Ok(None), "this slot has not moved");
 }
 
-/// No key changes at the revision of a move, so this compaction leaves an empty history.
+/// A move raises the revision without changing a key, so compacting up to that revision leaves an
+/// empty history. `apply` compares the store with its snapshot.
 #[test]
 fn a_store_that_is_compacted_up_to_a_move_equals_its_snapshot() {
     let (mut clusters, key) = start_move();
@@ -197,7 +199,7 @@ fn hidden_keys_are_not_listed_counted_or_deleted() {
 }
 
 #[test]
-fn a_lease_begins_with_its_full_time_at_the_destination() {
+fn a_lease_restarts_its_ttl_at_the_destination() {
     let (mut clusters, key) = start_move();
     clusters.apply(A, &grant(7, &key));
     clusters.apply(A, &put_with(&key, "2", Expiry::WithLease { id: 7 }));
@@ -218,7 +220,7 @@ fn a_lease_begins_with_its_full_time_at_the_destination() {
 }
 
 #[test]
-fn a_key_whose_time_ends_while_it_is_hidden_is_deleted_after_the_move() {
+fn a_key_that_expires_while_it_is_hidden_is_deleted_after_the_move() {
     let (mut clusters, key) = start_move();
     clusters.apply(A, &put_with(&key, "2", Expiry::After { ttl_ms: 1000 }));
     clusters.import_until(B, &key, SlotState::Ready);
@@ -230,7 +232,7 @@ fn a_key_whose_time_ends_while_it_is_hidden_is_deleted_after_the_move() {
 }
 
 #[test]
-fn a_lease_with_keys_in_other_slots_holds_these_slots_until_it_ends() {
+fn a_lease_with_keys_in_other_slots_keeps_them_from_moving_until_it_ends() {
     for (state, is_granted_for_key) in [(SlotState::Serving, false), (SlotState::Exporting, true)] {
         let (mut clusters, key) = start_move();
         let other = tag_in(&clusters, SlotState::Elsewhere);
@@ -251,7 +253,7 @@ fn a_lease_with_keys_in_other_slots_holds_these_slots_until_it_ends() {
 }
 
 #[test]
-fn two_leases_with_the_same_id_never_meet() {
+fn a_moving_lease_cannot_share_its_id_with_a_lease_of_the_destination() {
     let (mut clusters, key) = start_move();
     clusters.apply(A, &grant(7, &key));
     clusters.apply(B, &grant(7, ""));
@@ -266,7 +268,7 @@ fn two_leases_with_the_same_id_never_meet() {
 fn the_source_takes_back_slots_that_are_frozen_for_too_long() {
     let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Ready);
-    for after in [Duration::ZERO, FROZEN_MAX / 2, FROZEN_MAX / 2] {
+    for after in [Duration::ZERO, FREEZE_TIMEOUT / 2, FREEZE_TIMEOUT / 2] {
         assert_eq!(clusters.put(A, &key, "2"), FROZEN);
         clusters.upkeep(A, after);
     }
@@ -324,7 +326,7 @@ fn a_move_ends_although_its_keys_change_faster_than_they_are_copied() {
             return;
         }
     }
-    panic!("the move does not end");
+    panic!("the move did not end within 2000 steps");
 }
 
 #[test]
@@ -338,23 +340,27 @@ fn a_write_waits_for_the_last_steps_of_a_move_and_a_read_of_a_frozen_key_does_no
         let mut call = call(request, hops, None);
         (step(clusters, who, &mut call, ms(0), call::Input::Begin), call)
     };
-    let wait = call::Step::WaitForLeader { until: ms(2) };
+    let wait = call::Step::WaitToRetry { until: ms(2) };
     let forward =
         |to, hops| call::Step::ForwardToCluster { cluster: id(to), urls: Vec::new(), hops };
     let (_, mut proposed) = begin(&clusters, A, &write, 0);
     assert_eq!(begin(&clusters, B, &write, 0).0, forward("a", 1));
-    assert_eq!(begin(&clusters, B, &write, 1).0, wait, "the sender may know more than this node");
+    assert_eq!(
+        begin(&clusters, B, &write, 1).0,
+        wait,
+        "the sender may already have released the slot"
+    );
 
     clusters.import_until(B, &key, SlotState::Ready);
     assert_eq!(step(&clusters, A, &mut proposed, ms(0), applied(FROZEN)), wait);
     let read = get(&key);
-    assert_eq!(begin(&clusters, A, &read, 0).0, call::Step::Barrier);
+    assert_eq!(begin(&clusters, A, &read, 0).0, call::Step::ReadBarrier);
     // If the move stalls, the destination forwards the write to the source, and the source
     // eventually fails it.
     let gives_up = (failed(Reason::Moving, Some(Outcome::NotApplied)), ms(0) + LEADER_WAIT_MAX);
     for (who, expected) in [(A, gives_up), (B, (forward("a", 1), ms(100)))] {
         let ((mut next, mut call), mut now) = (begin(&clusters, who, &write, 0), ms(0));
-        while let call::Step::WaitForLeader { until } = next {
+        while let call::Step::WaitToRetry { until } = next {
             (next, now) = (step(&clusters, who, &mut call, until, call::Input::Waited), until);
         }
         assert_eq!((next, now), expected);
@@ -393,7 +399,7 @@ fn a_damaged_piece_never_changes_the_data() {
 /// A snapshot with a revision above `COUNTER_MAX` is refused, so nodes with such a revision could
 /// not restart.
 #[test]
-fn no_source_drives_the_revision_beyond_what_a_snapshot_can_hold() {
+fn a_move_never_raises_the_revision_beyond_what_a_snapshot_can_hold() {
     let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Ready);
     let id = clusters.view(B).ownership().unwrap().import().unwrap().id.clone();
@@ -436,7 +442,7 @@ fn a_source_that_is_restored_from_before_a_move_drops_the_slots_when_it_gets_the
 }
 
 #[test]
-fn a_slot_of_a_forgotten_cluster_begins_empty_at_a_revision_that_no_client_knows() {
+fn a_slot_of_a_forgotten_cluster_begins_empty_and_interrupts_old_watches() {
     let (mut clusters, key) = start_move();
     clusters.import_until(B, &key, SlotState::Serving);
     let mut watch = watch_from(&key, clusters.view(B).revision() + 1);

@@ -20,7 +20,7 @@ use crate::cluster::transport::headers::FRAMES;
 use crate::cluster::transport::queue::{QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use kv_service::codec::{Parts, decode_request, encode_result};
-use kv_service::frame::{put_answer, read_request, take_frame};
+use kv_service::frame::{append_answer_frame, read_request, take_frame};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// How many requests of one connection may be in progress at a time. Further requests are answered
@@ -37,7 +37,8 @@ const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 type AnswerQueue = SendQueue<(u64, Parts)>;
 
 impl Shared {
-    /// Accepts a connection on which this peer forwards requests.
+    /// Accepts a connection on which `sender` forwards requests. `is_large` says whether this is
+    /// the connection for large requests.
     pub(in crate::cluster::transport) fn accept_forwarded(
         self: &Arc<Self>,
         sender: NodeId,
@@ -48,7 +49,7 @@ impl Shared {
             Arc::new(SendQueue::new(IN_PROGRESS_MAX * 2, QUEUED_ANSWER_BYTES_MAX));
         let response_body = QueueBody::new(
             answers.clone(),
-            Box::new(|(id, result): (u64, Parts), chunk| put_answer(chunk, id, &result)),
+            Box::new(|(id, result): (u64, Parts), chunk| append_answer_frame(chunk, id, &result)),
         );
         let reading = self.clone().read_forwarded(sender, answers, body);
         // Large values are received on the `bulk` runtime, where they delay neither heartbeats nor
@@ -58,7 +59,7 @@ impl Shared {
         // A peer uses one connection for small and one for large requests. Any further connections
         // are left over from failures that this node has not noticed, so the oldest can be closed.
         let peer = self.peer(sender);
-        let mut streams = lock(&peer.forwarded_streams);
+        let mut streams = lock(&peer.forwarded_request_readers);
         streams.retain(|stream| !stream.is_finished());
         streams.push_back(reading.abort_handle());
         if CONNECTIONS_MAX < streams.len() {
@@ -105,7 +106,7 @@ impl Shared {
         }
         // Wait for the requests in progress before `_close` ends the response: their answers may
         // still reach the sender.
-        let _all = in_progress.acquire_many(IN_PROGRESS_MAX as u32).await;
+        let _all_permits = in_progress.acquire_many(IN_PROGRESS_MAX as u32).await;
     }
 
     /// Takes one request out of the buffer and starts to work on it. Returns `false` if the buffer

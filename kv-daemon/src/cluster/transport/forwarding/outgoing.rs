@@ -28,7 +28,7 @@ use crate::cluster::transport::queue::{Encode, QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use kv_service::call::Forwarded;
 use kv_service::codec::{Parts, decode_result, encode_request};
-use kv_service::frame::{put_request, read_answer, take_frame};
+use kv_service::frame::{append_request_frame, read_answer, take_frame};
 use kv_service::request::Request;
 
 /// How long the peer may take to accept the connection.
@@ -38,16 +38,17 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The maximum number and total size of the requests queued for one connection. An empty queue
 /// accepts one request of any size.
-const QUEUED_MAX: usize = 4096;
+const QUEUED_REQUESTS_MAX: usize = 4096;
 const QUEUED_BYTES_MAX: usize = 128 << 20;
 
 /// The requests that are forwarded on one connection.
 pub(in crate::cluster::transport) struct ForwardQueue {
     path: &'static str,
     link: PeerLink,
-    /// If the Raft streams with the peer were stuck and had to be reopened, this connection may be
-    /// stuck too. It is closed unless data arrives within this time.
-    silence_max: Duration,
+    /// How long this connection is allowed to stay silent after the Raft streams to the peer were
+    /// reopened because they were stuck. If no data arrives in that time, this connection counts as
+    /// stuck too, and is closed.
+    silence_timeout: Duration,
     queue: Arc<SendQueue<QueuedRequest>>,
     /// The callers that wait for an answer, by the id of their request.
     callers: Mutex<BTreeMap<u64, Caller>>,
@@ -64,7 +65,7 @@ struct QueuedRequest {
 /// A caller of [`forward`] that waits for the answer to its request.
 struct Caller {
     answer: oneshot::Sender<Forwarded>,
-    /// Whether bytes of the request may have left this node.
+    /// Whether bytes of the request might have left this node.
     is_sent: bool,
 }
 
@@ -131,13 +132,13 @@ impl ForwardQueue {
     pub(in crate::cluster::transport) fn new(
         path: &'static str,
         link: PeerLink,
-        silence_max: Duration,
+        silence_timeout: Duration,
     ) -> ForwardQueue {
         ForwardQueue {
             path,
             link,
-            silence_max,
-            queue: Arc::new(SendQueue::new(QUEUED_MAX, QUEUED_BYTES_MAX)),
+            silence_timeout,
+            queue: Arc::new(SendQueue::new(QUEUED_REQUESTS_MAX, QUEUED_BYTES_MAX)),
             callers: Mutex::default(),
             last_id: AtomicU64::new(0),
         }
@@ -160,7 +161,7 @@ impl ForwardQueue {
             caller.is_sent = true;
             drop(callers);
             let time_left = deadline.saturating_duration_since(Instant::now());
-            put_request(chunk, this.link, id, time_left, hops, &encoded);
+            append_request_frame(chunk, this.link, id, time_left, hops, &encoded);
         })
     }
 
@@ -261,7 +262,7 @@ async fn use_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
         let frame = tokio::select! {
             frame = drive(&mut connection, body.frame()) => frame,
             _ = reconnects.changed() => {
-                give_up_at = Some(Instant::now() + requests.silence_max);
+                give_up_at = Some(Instant::now() + requests.silence_timeout);
                 continue;
             }
             () = silent_for_too_long => return,

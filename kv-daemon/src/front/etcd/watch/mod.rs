@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::watcher::{Position, Watcher};
+use self::watcher::{SendProgress, Watcher};
 use super::call::Call;
 use super::errors::canceled;
 use kv_proto::status::{Code, Status};
@@ -21,30 +21,31 @@ use kv_service::request::ReadLevel;
 
 /// The `watch_id` of a response that does not refer to one existing watch.
 const NO_WATCH: i64 = -1;
-/// How often a stream checks whether it has to end.
+/// How often a stream checks whether progress reports are due, and whether the stream must end, for
+/// example because the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A watch with `progress_notify` gets a progress report after this long without a response.
-/// kubeadm configures etcd with the same interval.
+/// A watch with `progress_notify` gets a progress report (a response with the current revision and
+/// no events) after this long without a response. kubeadm configures etcd with the same interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct WatchStream<'a> {
     call: Call<'a>,
     watchers: BTreeMap<i64, Watcher>,
-    /// Yields the id of a watch when it may have events.
-    woken: SelectAll<BoxStream<'static, i64>>,
-    /// The next candidate for a server-assigned watch id.
+    /// Yields the id of a watch whenever that watch might have new events.
+    wake_ups: SelectAll<BoxStream<'static, i64>>,
+    /// The first id to try when a client lets the server choose the id of a new watch.
     next_id: i64,
 }
 
 pub async fn watch(call: Call<'_>) -> Result<(), Status> {
     let mut stream =
-        WatchStream { call, watchers: BTreeMap::new(), woken: SelectAll::new(), next_id: 0 };
+        WatchStream { call, watchers: BTreeMap::new(), wake_ups: SelectAll::new(), next_id: 0 };
     let mut check = interval(CHECK_INTERVAL);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             request = next_request(&mut stream.call) => stream.handle(request?).await?,
-            Some(id) = stream.woken.next() => {
+            Some(id) = stream.wake_ups.next() => {
                 // A watch that is behind is ready again at once. Let other calls run first.
                 if stream.advance(id, u64::MAX).await? {
                     tokio::task::yield_now().await;
@@ -57,8 +58,8 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
     }
 }
 
-/// Returns the next request. After the last request, waits until the client cancels the call, so
-/// that the watches keep running.
+/// Returns the next request. If the client has finished sending requests, this waits until the
+/// client cancels the call, so that the watches keep running until then.
 async fn next_request(call: &mut Call<'_>) -> Result<WatchRequest, Status> {
     if let Some(request) = call.receive().await? {
         return Ok(request);
@@ -99,14 +100,15 @@ impl WatchStream<'_> {
             .choose_id(request.watch_id)
             .and_then(|id| Watcher::open(&context, id, request, revision))
         {
-            Ok((watcher, woken)) => {
+            Ok((watcher, wake_ups)) => {
                 response.watch_id = watcher.id;
                 self.watchers.insert(watcher.id, watcher);
-                self.woken.push(woken);
+                self.wake_ups.push(wake_ups);
             }
             Err(Status { code, message }) => {
                 (response.watch_id, response.canceled) = (NO_WATCH, true);
-                // etcd formats gRPC errors the way Go prints them, and clients compare this text.
+                // Use the text that etcd's Go code produces for a gRPC error, because clients check
+                // for that exact text.
                 response.cancel_reason = match code {
                     Code::Unknown => message.into_owned(),
                     _ => format!("rpc error: code = {code:?} desc = {message}"),
@@ -116,6 +118,7 @@ impl WatchStream<'_> {
         self.call.send(response).await
     }
 
+    /// The id for a new watch: `wanted`, or the next free id if `wanted` is 0.
     fn choose_id(&mut self, wanted: i64) -> Result<i64, Status> {
         if wanted == 0 {
             while self.watchers.contains_key(&self.next_id) {
@@ -144,15 +147,15 @@ impl WatchStream<'_> {
     }
 
     /// Sends the next events of a watch, but none after the revision `last`. Returns whether the
-    /// store may have more events up to `last`.
+    /// store might have more events up to `last`.
     async fn advance(&mut self, id: i64, last: u64) -> Result<bool, Status> {
-        self.call.context.check()?;
+        self.call.context.check_can_continue()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
         match watcher.send_next(&mut self.call, last).await? {
-            Position::Before(next) => {
+            SendProgress::Before(next) => {
                 Ok(next <= last.min(self.call.context.shared.node.revision()))
             }
-            Position::Ended(why) => self.cancel(id, why).await.map(|()| false),
+            SendProgress::Ended(why) => self.cancel(id, why).await.map(|()| false),
         }
     }
 
@@ -167,7 +170,10 @@ impl WatchStream<'_> {
             }
             tokio::task::consume_budget().await;
         }
-        let begins_later = |id| self.watchers.get(id).is_some_and(|it| revision + 1 < it.start);
+        // Send no report if a watch starts at a future revision, or if the single watch to report
+        // on has ended.
+        let begins_later =
+            |id| self.watchers.get(id).is_some_and(|it| revision + 1 < it.start_revision);
         let has_ended = watch_id != NO_WATCH && !self.watchers.contains_key(&watch_id);
         if has_ended || ids.iter().any(begins_later) {
             return Ok(());
@@ -177,11 +183,11 @@ impl WatchStream<'_> {
     }
 
     async fn send_due_progress_reports(&mut self) -> Result<(), Status> {
-        self.call.context.check()?;
+        self.call.context.check_can_continue()?;
         let (now, mut due) = (Instant::now(), Vec::new());
         for watcher in self.watchers.values_mut() {
-            if watcher.wants_progress && watcher.last_response + PROGRESS_INTERVAL <= now {
-                watcher.last_response = now;
+            if watcher.wants_progress && watcher.last_response_at + PROGRESS_INTERVAL <= now {
+                watcher.last_response_at = now;
                 due.push(watcher.id);
             }
         }

@@ -40,12 +40,13 @@ const EVENT_BYTES: usize = 512;
 pub struct Watcher {
     pub id: i64,
     /// The first revision that the client asked for.
-    pub start: u64,
+    pub start_revision: u64,
     pub wants_progress: bool,
-    pub last_response: Instant,
+    pub last_response_at: Instant,
     wanted: WantedEvents,
     wants_fragments: bool,
     watch: Watch,
+    /// The watch's registration with this node, which wakes it when its keys change.
     open: Arc<OpenWatch>,
     /// Set while memory is short: the bytes that the next events need, and when the wait began.
     memory_wait: Option<(usize, Instant)>,
@@ -63,7 +64,7 @@ struct WantedEvents {
 }
 
 /// How far a watch has got after `send_next`.
-pub enum Position {
+pub enum SendProgress {
     /// All events before this revision were sent.
     Before(u64),
     /// The watch cannot go on. The response says why.
@@ -100,34 +101,38 @@ impl Watcher {
             open.changed().await;
             Some((id, open))
         });
-        let (woken, stop_waking) = stream::abortable(stream::iter([id]).chain(changes));
-        let start = match request.start_revision {
+        let (wake_ups, stop_waking) = stream::abortable(stream::iter([id]).chain(changes));
+        let start_revision = match request.start_revision {
             0 => revision + 1,
             start => start.max(0) as u64,
         };
         let watcher = Watcher {
             id,
-            start,
+            start_revision,
             wants_progress: request.progress_notify,
-            last_response: Instant::now(),
+            last_response_at: Instant::now(),
             wanted: WantedEvents {
                 puts: request.filters().all(|it| it != FilterType::Noput),
                 deletes: request.filters().all(|it| it != FilterType::Nodelete),
                 with_previous: request.prev_kv,
             },
             wants_fragments: request.fragment,
-            watch: Watch::from(range, EventId { revision: start, number: 0 }),
+            watch: Watch::from(range, EventId { revision: start_revision, number: 0 }),
             open,
             memory_wait: None,
             stop_waking,
             _memory: memory,
         };
-        Ok((watcher, woken.boxed()))
+        Ok((watcher, wake_ups.boxed()))
     }
 
     /// Sends the next events, but none after the revision `last`. If more events remain, the stream
     /// returned by `open` yields again.
-    pub async fn send_next(&mut self, call: &mut Call<'_>, last: u64) -> Result<Position, Status> {
+    pub async fn send_next(
+        &mut self,
+        call: &mut Call<'_>,
+        last: u64,
+    ) -> Result<SendProgress, Status> {
         if self.open.has_ended() {
             return Err(Status::NO_LEADER);
         }
@@ -147,24 +152,28 @@ impl Watcher {
             Ok(events) => events,
             Err(Interruption::Moved) => {
                 let cancel_reason = "the keys have moved to another cluster".into();
-                return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
+                return Ok(SendProgress::Ended(WatchResponse {
+                    cancel_reason,
+                    ..Default::default()
+                }));
             }
             Err(Interruption::Compacted(Compacted { oldest })) => {
                 let compact_revision = oldest as i64;
-                return Ok(Position::Ended(WatchResponse {
+                return Ok(SendProgress::Ended(WatchResponse {
                     compact_revision,
                     ..Default::default()
                 }));
             }
         };
         let next = self.watch.next().revision;
-        let Some(first) = events.first() else { return Ok(Position::Before(next)) };
-        let bytes = events.iter().map(size).sum();
+        let Some(first) = events.first() else { return Ok(SendProgress::Before(next)) };
+        let bytes = events.iter().map(event_bytes).sum();
         if RESPONSE_BYTES_MAX < bytes && 1 < events.len() && !self.wants_fragments {
             let cancel_reason = "one revision exceeds 256 MiB; watch with `fragment`".into();
-            return Ok(Position::Ended(WatchResponse { cancel_reason, ..Default::default() }));
+            return Ok(SendProgress::Ended(WatchResponse { cancel_reason, ..Default::default() }));
         }
-        // Reserve all the memory at once. Watches that reserved it in parts could deadlock.
+        // Reserve all the memory at once. If several watches each held a part and waited for the
+        // rest, they could deadlock.
         let bytes =
             if self.wants_fragments { memory_for_fragments(&events).min(bytes) } else { bytes };
         self.memory_wait = (!reservation.resize(bytes)).then(|| (bytes, Instant::now()));
@@ -186,8 +195,8 @@ impl Watcher {
                 WatchResponse { header, watch_id, events, fragment, ..Default::default() };
             call.send_with(response, Arc::clone(&reservation)).await?;
         }
-        self.last_response = Instant::now();
-        Ok(Position::Before(next))
+        self.last_response_at = Instant::now();
+        Ok(SendProgress::Before(next))
     }
 
     /// Reads the events for one response: only complete revisions, and none after `last`.
@@ -201,9 +210,9 @@ impl Watcher {
         let (revision, wanted) = (self.watch.next().revision, self.wanted);
         if events.first().is_some_and(|first| first.id.revision == revision) {
             // The read did not even reach the end of its first revision. A revision can have
-            // 100,000 events, so this one is read in the background. The events read so far are
-            // dropped and read again there, so that they take no memory while this call waits for
-            // its turn.
+            // 100,000 events, so this revision is read in the background. The events read so far
+            // are dropped and read again in the background, so that they take no memory while this
+            // call waits for a background thread.
             drop(events);
             self.rewind(revision);
             let (open, store, mut watch) =
@@ -231,9 +240,10 @@ impl Watcher {
         Ok(events)
     }
 
-    fn rewind(&mut self, revision: u64) -> Position {
+    /// Moves the watch back to the start of `revision`, so that its events are read again.
+    fn rewind(&mut self, revision: u64) -> SendProgress {
         self.open.rewind(&mut self.watch, revision);
-        Position::Before(revision)
+        SendProgress::Before(revision)
     }
 }
 
@@ -257,7 +267,7 @@ impl Drop for Watcher {
 fn count_events_that_fit<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for group in groups {
-        bytes += group.iter().map(size).sum::<usize>();
+        bytes += group.iter().map(event_bytes).sum::<usize>();
         if BATCH_BYTES_MAX < bytes && count != 0 {
             break;
         }
@@ -270,11 +280,11 @@ fn count_events_that_fit<'a>(groups: impl Iterator<Item = &'a [Event]>) -> usize
 /// while the previous one is still being sent.
 fn memory_for_fragments(events: &[Event]) -> usize {
     // Each event has a copy of its key, but shares its values with the store.
-    let waiting: usize = events.iter().map(|event| EVENT_BYTES + event.key.len()).sum();
-    waiting + 2 * events.iter().map(size).fold(BATCH_BYTES_MAX, usize::max)
+    let waiting_bytes: usize = events.iter().map(|event| EVENT_BYTES + event.key.len()).sum();
+    waiting_bytes + 2 * events.iter().map(event_bytes).fold(BATCH_BYTES_MAX, usize::max)
 }
 
-fn size(event: &Event) -> usize {
+fn event_bytes(event: &Event) -> usize {
     let values = event.record.iter().chain(&event.previous).map(|it| it.value.len());
     EVENT_BYTES + 2 * event.key.len() + values.sum::<usize>()
 }

@@ -14,20 +14,22 @@ use crate::node::{KvNode, Serving};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
 const CACHE_DURATION: Duration = Duration::from_millis(200);
-/// How long streams wait for the leader.
+/// How long an event stream waits for the leader's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader's last status and when it arrived. The status is null if the request failed.
 #[derive(Default)]
-pub struct LeaderView(Mutex<Option<(Instant, Value)>>);
+pub struct LeaderStatusCache(Mutex<Option<(Instant, Value)>>);
 
-impl LeaderView {
+impl LeaderStatusCache {
     /// Overwrites the fields about members in this node's `status` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
     pub async fn merge_into(&self, status: &mut Value, node: &KvNode, serving: &Serving) {
-        let own = serving.handle.status();
-        let leader = own.leader().filter(|_| !own.leads());
-        let Some(leader) = leader.and_then(|id| own.core.membership.member(id)) else { return };
+        let own_status = serving.handle.status();
+        let leader = own_status.leader().filter(|_| !own_status.is_leader());
+        let Some(leader) = leader.and_then(|id| own_status.core.membership.member(id)) else {
+            return;
+        };
         let mut last = self.0.lock().await;
         let (_, answer) = match &mut *last {
             Some(fresh) if fresh.0.elapsed() < CACHE_DURATION => fresh,
@@ -36,6 +38,7 @@ impl LeaderView {
                 stale.insert((Instant::now(), answer))
             }
         };
+        // Use the answer only if both nodes agree on the leader, and the leader itself sent it.
         let agrees = ["cluster", "term", "leader"].iter().all(|it| answer[it] == status[it]);
         if agrees && answer["id"] == answer["leader"] {
             for field in ["members", "quorum", "failure_tolerance", "changing"] {

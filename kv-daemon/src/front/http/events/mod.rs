@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::{Reply, sse};
 
-use self::leader_view::LeaderView;
+use self::leader_view::LeaderStatusCache;
 use super::reply::Response;
 use super::request::{HttpApi, Refused, RequestContext};
 use crate::front::access::{Access, Role};
@@ -30,7 +30,7 @@ use kv_service::request::{Failure, Reason};
 /// queue for administrative requests. With this limit, the streams fill at most half of that queue.
 const STREAMS_MAX: usize = 32;
 /// If clients need tokens, this many of the streams are reserved for admins, so that other clients
-/// cannot lock them out.
+/// cannot lock the admins out.
 const STREAMS_FOR_ADMINS: usize = 8;
 /// The time between two samples (polls of the node) while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,13 +44,13 @@ const ENTRIES_MAX: usize = 16;
 /// What all streams of a node share.
 pub struct EventStreams {
     permits: Arc<Semaphore>,
-    leader_view: LeaderView,
+    leader_view: LeaderStatusCache,
 }
 
 impl Default for EventStreams {
     fn default() -> EventStreams {
         let permits = Arc::new(Semaphore::new(STREAMS_MAX));
-        EventStreams { permits, leader_view: LeaderView::default() }
+        EventStreams { permits, leader_view: LeaderStatusCache::default() }
     }
 }
 
@@ -65,7 +65,7 @@ pub async fn events(mut context: RequestContext<'_>) -> Result<Response, Refused
         api: Arc::clone(context.api),
         access: context.access.clone(),
         permit: Arc::new(permit.ok_or(Failure::without_outcome(Reason::Busy))?),
-        role_changes_sent: 0,
+        last_role_change_sent: 0,
         entries_sent: Vec::new(),
         log_indexes: None,
         unchanged_samples: 0,
@@ -83,12 +83,14 @@ struct Sampler {
     access: Option<Arc<Access>>,
     permit: Arc<OwnedSemaphorePermit>,
     /// The sequence number of the last role change that was sent.
-    role_changes_sent: u64,
+    last_role_change_sent: u64,
     /// The positions of the log entries that the previous fetch returned. These entries are not
     /// sent again.
     entries_sent: Vec<LogPosition>,
-    /// The last, synced, committed and applied index in the previous sample, if there was one.
+    /// Four log indexes from the previous sample: last, synced, committed, applied. `None` before
+    /// the first sample.
     log_indexes: Option<[Index; 4]>,
+    /// How many samples in a row have found no change.
     unchanged_samples: u32,
 }
 
@@ -115,7 +117,7 @@ impl Sampler {
         self.log_indexes = log_indexes;
         self.unchanged_samples = if has_changed { 0 } else { self.unchanged_samples + 1 };
         // Also send the status in the first sample after a change, because followers apply entries
-        // a moment later.
+        // a moment after the leader, which changes the status again.
         if self.unchanged_samples == 1
             || self.unchanged_samples.is_multiple_of(IDLE_SAMPLES_PER_STATUS)
         {
@@ -127,9 +129,9 @@ impl Sampler {
     }
 
     fn role_changes(&mut self, node: &KvNode) -> Vec<sse::Event> {
-        let changes = node.role_history.after(self.role_changes_sent).into_iter();
+        let changes = node.role_history.after(self.last_role_change_sent).into_iter();
         let events = changes.map(|change| {
-            self.role_changes_sent = change.number;
+            self.last_role_change_sent = change.number;
             let data = json!({
                 "term": change.term, "role": change.role.as_str(), "leader": change.leader,
                 "ago_ms": change.at.elapsed().as_millis() as u64,
@@ -149,11 +151,11 @@ impl Sampler {
         let newest = newest?;
         // An event with an empty list tells the client that a snapshot has replaced the entries
         // sent earlier.
-        let is_emptied = newest.is_empty() && !self.entries_sent.is_empty();
+        let was_log_emptied = newest.is_empty() && !self.entries_sent.is_empty();
         let new = newest.iter().filter(|entry| !self.entries_sent.contains(&entry.position));
         let new: Vec<Value> = new.map(|it| entries::describe(it, self.access.as_deref())).collect();
         self.entries_sent = newest.iter().map(|entry| entry.position).collect();
-        (is_emptied || !new.is_empty()).then(|| event("entries", &new.into()))
+        (was_log_emptied || !new.is_empty()).then(|| event("entries", &new.into()))
     }
 }
 

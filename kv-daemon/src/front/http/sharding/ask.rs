@@ -34,12 +34,12 @@ pub async fn ask(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     );
     let bytes_max = context.node.value_bytes_max + BYTES_BESIDES_VALUE_MAX;
     let body = context.body(bytes_max).await?;
-    let wrong = |why: String| {
+    let invalid_body = |why: String| {
         Problem::invalid(format!("The body is not a valid inter-cluster request: {why}."))
     };
     let request = remove_checksum(body.bytes.clone());
-    let request = request.ok_or_else(|| wrong("its checksum is wrong".to_owned()))?;
-    let request = decode_request(&request).map_err(|fault| wrong(fault.0))?;
+    let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
+    let request = decode_request(&request).map_err(|fault| invalid_body(fault.0))?;
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let answer = async move {
         let result = serve(&shared, request, deadline, origin).await;
@@ -63,10 +63,10 @@ async fn serve(
 ) -> Result<Answer, Failure> {
     match (request, shared.node.cluster_name()) {
         (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
-            Err(refused(MapRefused::OtherName { ours, theirs }.to_string()))
+            Err(refused(MapRefused::WrongClusterName { ours, theirs }.to_string()))
         }
         // Reading a piece (a batch of keys for a slot move) may scan all keys. Use another thread,
-        // because this one also serves forwarded requests.
+        // because the current thread also serves forwarded requests.
         (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
             let store = shared.view(deadline, ReadLevel::Linearizable).await?;
             let answer = tokio::task::spawn_blocking(move || request.read(&store)).await;

@@ -24,9 +24,9 @@ use kv_service::store::Store;
 pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
 
 /// `PUT /carp`: gives this cluster its first shard map, unless another cluster would refuse that
-/// map. If there is a map already, the body sets its members and the target cluster of each slot.
-/// The slots then move to their targets. `?dry_run` only checks whether this cluster would accept
-/// the map.
+/// map. If there is a map already, the body replaces the map's members (clusters) and says which
+/// cluster should own each slot. The slots then move to those clusters. `?dry_run` only checks
+/// whether this cluster would accept the map.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_more_params_or_conditions()?;
@@ -124,8 +124,8 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 }
 
 /// `POST /carp/check`: asks a node of every cluster for its map and compares it with ours. Each
-/// cluster's `state` is `same`, `older`, `newer`, `conflict` (a different map with the same epoch),
-/// or `unknown` with an `error`. The status is 200 even if the maps differ.
+/// cluster's `state` is `same`, `older`, `newer`, `conflict` (a different map with the same epoch,
+/// or version number), or `unknown` with an `error`. The status is 200 even if the maps differ.
 pub async fn check(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     context.refuse_more_params_or_conditions()?;
     let ownership = require_shard_map(&context)?;
@@ -204,7 +204,7 @@ fn default_weight() -> u32 {
 
 /// 409 if the map conflicts with the current one, 400 if it is not a valid map.
 fn map_problem(error: ShardMapError) -> Refused {
-    let conflicts = matches!(
+    let is_conflict = matches!(
         error,
         ShardMapError::OlderEpoch { .. }
             | ShardMapError::ConflictingEpoch(_)
@@ -213,7 +213,7 @@ fn map_problem(error: ShardMapError) -> Refused {
             | ShardMapError::DifferentMap { .. }
     );
     let text = reply::sentence(&error.to_string());
-    if conflicts { map_refused(text) } else { Problem::invalid(text) }
+    if is_conflict { map_refused(text) } else { Problem::invalid(text) }
 }
 
 fn map_refused(why: String) -> Refused {

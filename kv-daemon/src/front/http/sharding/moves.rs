@@ -11,7 +11,7 @@ use super::change::{CHANGE_BYTES_MAX, NewMember};
 use super::require_shard_map;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{Refused, RequestContext, parse_json};
-use crate::sharding::change::{Changed, MapChange, change_map, newest_of};
+use crate::sharding::change::{ChangedMap, MapChange, change_map, newest_of};
 use crate::sharding::clusters;
 use kv_client::json::shard_map::{
     ClusterProgress, ClusterReport, MovesProgress, OpenImport, PlannedMove,
@@ -27,7 +27,8 @@ pub async fn add(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     make_change(context, MapChange::Members(member.into_change())).await
 }
 
-/// `PATCH /carp/members/{id}`: sets the weight of a cluster, or drains it.
+/// `PATCH /carp/members/{id}`: sets the weight of a cluster, or drains it (moves all its slots to
+/// other clusters).
 pub async fn update(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -50,14 +51,15 @@ pub async fn update(mut context: RequestContext<'_>) -> Result<Response, Refused
     make_change(context, MapChange::Members(change)).await
 }
 
-/// `DELETE /carp/members/{id}`: removes a drained cluster. With `?accept_data_loss`, it forgets a
-/// cluster that is lost for good, and gives its slots to the others without their keys.
+/// `DELETE /carp/members/{id}`: removes a drained cluster. With `?accept_data_loss`, removes a
+/// cluster that is lost for good. The other clusters take over its slots, but the keys in those
+/// slots are lost.
 pub async fn remove(mut context: RequestContext<'_>) -> Result<Response, Refused> {
-    let forgets = context.params.take_flag("accept_data_loss")?;
+    let accepts_loss = context.params.take_flag("accept_data_loss")?;
     context.refuse_more_params_or_conditions()?;
     let Member { id, .. } = member_of_path(&context)?;
     let change =
-        if forgets { MapChange::Forget(id) } else { MapChange::Members(Change::Remove(id)) };
+        if accepts_loss { MapChange::Forget(id) } else { MapChange::Members(Change::Remove(id)) };
     make_change(context, change).await
 }
 
@@ -93,8 +95,8 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
     let moves = map.moves();
     let cluster = |(member, report): (&Member, &Result<Report, String>)| match report {
         Ok(report) => {
-            let awaits_slots = moves.iter().any(|it| it.to == member.id);
-            ClusterProgress::Answered(cluster_report(report, awaits_slots))
+            let expects_slots = moves.iter().any(|it| it.to == member.id);
+            ClusterProgress::Answered(cluster_report(report, expects_slots))
         }
         Err(why) => ClusterProgress::Failed { id: member.id.clone(), error: why.clone() },
     };
@@ -111,14 +113,14 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, Refused> 
 }
 
 /// Converts a cluster's report to its JSON form. The last import failure is included only if
-/// `awaits_slots`, that is, if slots still have to move to that cluster.
-fn cluster_report(report: &Report, awaits_slots: bool) -> ClusterReport {
+/// `expects_slots`, that is, if slots still have to move to that cluster.
+fn cluster_report(report: &Report, expects_slots: bool) -> ClusterReport {
     let import = report.import.as_ref().map(|import| OpenImport {
         from: import.id.from.clone(),
         slots: import.slots.len(),
         state: if import.is_ready() { "ready" } else { "copying" }.to_owned(),
     });
-    let problem = report.imported.problem.as_ref().filter(|_| awaits_slots);
+    let problem = report.imported.problem.as_ref().filter(|_| expects_slots);
     ClusterReport {
         id: report.cluster.clone(),
         epoch: report.epoch.0,
@@ -137,7 +139,7 @@ pub async fn make_change(
     change: MapChange,
 ) -> Result<Response, Refused> {
     let changed = change_map(context.node, context.serving_for_change()?, change, context.deadline);
-    let Changed { map, is_new } = changed.await.map_err(|mut failure| {
+    let ChangedMap { map, is_new } = changed.await.map_err(|mut failure| {
         if let Reason::MapRefused { why } = &mut failure.reason {
             *why = reply::sentence(why);
         }

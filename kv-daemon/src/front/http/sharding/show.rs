@@ -19,13 +19,15 @@ use crate::front::http::sharding::require_shard_map;
 use kv_client::headers::CLUSTER;
 use kv_service::store::SlotLoad;
 
-/// How many members `/carp/route` lists: those with the highest scores for the slot.
-const RANKED_MAX: usize = 5;
+/// How many members `/carp/route` lists: those with the highest scores for the slot. A score is a
+/// weighted hash of member and slot; the highest usually decides the owner.
+const RANKED_MEMBERS_MAX: usize = 5;
 /// How many slots `/carp/stats` lists without `?top=`.
 const TOP_SLOTS_DEFAULT: u64 = 10;
 
 /// `GET /carp`: the map as JSON. `?format=ranges` lists the slots of each member in a readable
-/// form, `?since=EPOCH` returns only the changes, `?wait=EPOCH` waits for a newer map.
+/// form, `?since=EPOCH` returns only the changes, `?wait=EPOCH` waits for a newer map. An epoch is
+/// the version number of a map.
 pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     let wait = context.params.take_number("wait")?;
     let since = context.params.take_number("since")?;
@@ -35,17 +37,17 @@ pub async fn map(mut context: RequestContext<'_>) -> Result<Response, Refused> {
     if condition.if_match.is_some() {
         return Err(bad_param("`if-match` does not apply to this request; leave it out".into()));
     }
-    if let Some(known) = wait {
+    if let Some(known_epoch) = wait {
         let mut epochs = context.node.sharding.epochs();
-        let newer = epochs.wait_for(|epoch| known < *epoch);
+        let newer = epochs.wait_for(|epoch| known_epoch < *epoch);
         // If the wait times out, the client's map is still current, so the answer is 304.
         let _ = tokio::time::timeout_at(context.deadline.into(), newer).await;
     }
     let ownership = require_shard_map(&context)?;
     let (map, epoch) = (ownership.shard_map(), ownership.shard_map().epoch().0);
-    let known = |wanted| condition::matches(&wanted, Some(epoch));
-    let is_unchanged =
-        condition.if_none_match.is_some_and(known) || wait.is_some_and(|known| epoch <= known);
+    let matches_epoch = |wanted| condition::matches(&wanted, Some(epoch));
+    let is_unchanged = condition.if_none_match.is_some_and(matches_epoch)
+        || wait.is_some_and(|known_epoch| epoch <= known_epoch);
     let mut response = match (is_unchanged, format.as_deref(), since) {
         (true, _, _) => reply::empty(StatusCode::NOT_MODIFIED),
         (false, None, None) => {
@@ -162,7 +164,7 @@ pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused>
     let mut largest: Vec<(usize, SlotLoad)> =
         loads.into_iter().enumerate().filter(has_keys).collect();
     largest.sort_by_key(|(slot, load)| (std::cmp::Reverse((load.bytes, load.keys)), *slot));
-    let slots_with_keys = largest.len();
+    let slots_with_keys = (top != 0).then_some(largest.len());
     largest.truncate(usize::try_from(top).unwrap_or(usize::MAX));
     let top: Vec<Load> = largest
         .into_iter()
@@ -179,7 +181,7 @@ pub async fn stats(mut context: RequestContext<'_>) -> Result<Response, Refused>
         "slots": map.slots().count(), "slots_serving": ownership.slots_serving(),
         "slots_importing": importing, "slots_with_keys": slots_with_keys,
         "keys": keys, "bytes": bytes,
-        "forwarded": count(&sharding.forwarded), "misdirected": count(&sharding.misdirected),
+        "forwarded": count(&sharding.forwarded), "misdirected": count(&sharding.redirected),
         "members": members_json(map), "top": top,
     });
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
@@ -264,7 +266,8 @@ fn slot_json(ownership: &Ownership, slot: Slot) -> Value {
     let map = ownership.shard_map();
     let (owner, slot_epoch) = ownership.owner(slot);
     let state = ownership.slot_state(slot);
-    let rank: Vec<&str> = map.rank(slot, RANKED_MAX).iter().map(|one| one.id.as_str()).collect();
+    let rank: Vec<&str> =
+        map.rank(slot, RANKED_MEMBERS_MAX).iter().map(|one| one.id.as_str()).collect();
     let why = match rank.first() {
         Some(first) if *first == owner.id.as_str() => {
             format!("{first} has the highest score for slot {slot}")
