@@ -22,14 +22,15 @@ impl Memberships {
         membership: &Membership,
         committed: LogPosition,
     ) {
-        let oldest = self.by_position.keys().next();
-        if oldest.is_some_and(|oldest| at < *oldest) || membership.is_empty() {
+        if membership.is_empty() {
             return;
         }
-        self.by_position.entry(at).or_insert_with(|| membership.clone());
+        // Positions before the oldest known one are superseded, so that one takes their place.
+        let kept = self.by_position.keys().next().map_or(at, |oldest| at.max(*oldest));
+        self.by_position.entry(kept).or_insert_with(|| membership.clone());
         if at <= committed {
             // Forget the memberships that are superseded or can no longer be committed.
-            self.by_position.retain(|other, _| *other == at || committed < *other);
+            self.by_position.retain(|other, _| *other == kept || committed < *other);
         }
     }
 

@@ -554,6 +554,10 @@ impl<A: App> ClusterRules<A> {
 
         let log = raft.log();
         if now.role == RoleName::Leader {
+            if process.last_term_led < now.hard_state.term {
+                // A leader does not continue the snapshots that it sent in an earlier term.
+                process.transfers.clear();
+            }
             process.last_term_led = now.hard_state.term;
             // Check that compaction keeps the entries that followers need, with two exceptions. A
             // node may have removed such entries before it was elected. And a leader that hears
