@@ -25,7 +25,9 @@ impl Memberships {
         if membership.is_empty() {
             return;
         }
-        // Positions before the oldest known one are superseded, so that one takes their place.
+        // Nodes can report the same membership at different positions, depending on their
+        // snapshots. A position before the oldest known one adds nothing, but the commit position
+        // of that node still shows which memberships were truncated.
         let kept = self.by_position.keys().next().map_or(at, |oldest| at.max(*oldest));
         self.by_position.entry(kept).or_insert_with(|| membership.clone());
         if at <= committed {
