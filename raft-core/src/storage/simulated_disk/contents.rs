@@ -69,8 +69,10 @@ impl File {
         let is_unused = self.sync_failed.is_empty() && self.live.end_of_stored() <= offset;
         let is_padded = is_unused && data.get(SECTOR_BYTES..).is_some_and(is_zero);
         let changed_bytes = if is_padded { SECTOR_BYTES } else { data.len() };
-        if self.live.stored.is_empty() {
-            self.live.stored.reserve(changed_bytes / SECTOR_BYTES + PAGE / SECTOR_BYTES);
+        if is_unused {
+            let sectors = changed_bytes / SECTOR_BYTES + PAGE / SECTOR_BYTES;
+            self.live.reserve(offset, sectors);
+            self.dirty.0.reserve(sectors);
         }
         for part in sector_parts(offset, changed_bytes) {
             self.write_sector(part.number, part.at, &data[part.in_data]);
@@ -205,17 +207,19 @@ impl File {
 impl Contents {
     /// Fills `buf` from `offset`. The caller checks that the file is long enough.
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) {
+        let in_use = self.end_of_stored().saturating_sub(offset).min(buf.len() as u64);
+        let (used, unused) = buf.split_at_mut(in_use as usize);
+        for part in sector_parts(offset, used.len()) {
+            let target = &mut used[part.in_data];
+            match self.sector(part.number) {
+                Some(sector) => target.copy_from_slice(&sector[part.at..part.at + target.len()]),
+                None => target.fill(0),
+            }
+        }
         // The first write to untouched memory is expensive, so a buffer that is already zero is not
         // filled again.
-        if !is_zero(buf) {
-            buf.fill(0);
-        }
-        let in_use = self.end_of_stored().saturating_sub(offset).min(buf.len() as u64);
-        for part in sector_parts(offset, in_use as usize) {
-            if let Some(sector) = self.sector(part.number) {
-                let target = &mut buf[part.in_data];
-                target.copy_from_slice(&sector[part.at..part.at + target.len()]);
-            }
+        if !is_zero(unused) {
+            unused.fill(0);
         }
     }
 
@@ -253,6 +257,13 @@ impl Contents {
     /// Beyond this offset no sector is stored.
     fn end_of_stored(&self) -> u64 {
         (self.positions.len() * SECTOR_BYTES) as u64
+    }
+
+    /// Makes room for this many new sectors from `offset` on.
+    fn reserve(&mut self, offset: u64, sectors: usize) {
+        let end = offset as usize / SECTOR_BYTES + sectors;
+        self.positions.reserve(end.saturating_sub(self.positions.len()));
+        self.stored.reserve(sectors);
     }
 
     fn sector_mut(&mut self, sector: u64) -> &mut Sector {

@@ -92,7 +92,7 @@ pub(super) fn folder(path: &str) -> &str {
 }
 
 pub(super) fn not_found_error(path: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{path:?} does not exist"))
+    io::Error::new(io::ErrorKind::NotFound, ["\"", path, "\" does not exist"].concat())
 }
 
 impl fmt::Display for Change {

@@ -115,10 +115,12 @@ pub fn file_name(position: LogPosition) -> String {
 /// The position in the name of a snapshot file; `None` for other names.
 pub fn parse_file_name(name: &str) -> Option<LogPosition> {
     let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
-    let (index, term) = (index.parse().ok()?, term.parse().ok()?);
-    let position = LogPosition::new(Index(index), Term(term));
     // Accept only the exact spelling of `file_name`: `05-2.snap` is not one of our files.
-    (file_name(position) == name).then_some(position)
+    let number = |text: &str| match text.as_bytes() {
+        [b'0'] | [b'1'..=b'9', ..] => text.parse().ok(),
+        _ => None,
+    };
+    Some(LogPosition::new(Index(number(index)?), Term(number(term)?)))
 }
 
 /// Encodes the header, in whole pages. Its length depends only on `meta.membership`.

@@ -41,7 +41,7 @@ impl SnapshotStore {
     /// Opens a snapshot to read its pieces. If the file is removed before the end, reading may
     /// fail.
     pub fn reader(&self, position: LogPosition) -> Result<SnapshotReader, StorageError> {
-        let reader = SnapshotReader::open(self, &path_of(position))?;
+        let reader = SnapshotReader::open(self, &path_of(position), Vec::new())?;
         let found = reader.meta.position;
         if found != position {
             let expected = format!("the snapshot at {position}");
@@ -57,10 +57,13 @@ impl SnapshotStore {
 }
 
 impl SnapshotReader {
+    /// Opens a file and reads its header. The reader uses the memory of the empty `buffer`.
     pub(super) fn open(
         snapshots: &SnapshotStore,
         path: &str,
+        buffer: Vec<u8>,
     ) -> Result<SnapshotReader, StorageError> {
+        assert!(buffer.is_empty(), "bytes in the buffer would be taken for those of the file");
         let disk = snapshots.disk();
         let name = disk.describe(path);
         let file = disk.open(path).map_err(disk.failed("open", path))?;
@@ -94,7 +97,7 @@ impl SnapshotReader {
             name,
             meta,
             header_length,
-            buffer: Vec::new(),
+            buffer,
             consumed_bytes: 0,
             body_offset: 0,
             piece_count: 0,

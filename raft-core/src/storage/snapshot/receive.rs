@@ -96,7 +96,7 @@ impl SnapshotReceiver {
             return Err(ReceiveError::Refused(Malformed::new(text)));
         }
         self.tmp.sync()?;
-        match SnapshotReader::open(&self.snapshots, self.tmp.path())?.verify() {
+        match SnapshotReader::open(&self.snapshots, self.tmp.path(), Vec::new())?.verify() {
             Ok(_) => {}
             // The damage may be on our disk, on the sender's, or in the network: the snapshot has
             // to be sent again in any case.

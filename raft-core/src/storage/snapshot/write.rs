@@ -100,7 +100,7 @@ impl SnapshotWriter {
         assert_eq!(header.len() as u64, self.header_length, "the header's length must not change");
         self.tmp.write(0, &header)?;
         self.tmp.sync()?;
-        let reader = SnapshotReader::open(&self.snapshots, self.tmp.path())?;
+        let reader = SnapshotReader::open(&self.snapshots, self.tmp.path(), self.buffer)?;
         assert_eq!(
             *reader.meta(),
             self.meta,
