@@ -203,11 +203,16 @@ impl<S: StateMachine> Replica<S> {
         if write.is_some() {
             work.write = write.take();
         }
-        // Only the core adds to these three lists, so the lists in `work` are still empty, and a
-        // swap loses nothing.
+        // Only the core adds to `work.send`, so it is still empty, and a swap loses nothing.
         mem::swap(&mut work.send, send);
-        mem::swap(&mut work.chunks, chunks);
-        mem::swap(&mut work.notes, notes);
+        // These three lists are nearly always empty. Skipping them only saves time.
+        if !chunks.is_empty() || !notes.is_empty() || !transfers.is_empty() {
+            work.chunks.append(chunks);
+            work.notes.append(notes);
+            for result in transfers.drain(..) {
+                work.transfers.extend(self.transfer.take().map(|id| (id, result)));
+            }
+        }
         for (id, result) in proposals.drain(..) {
             let deadline = self.not_appended.remove(&id).expect("a proposal was answered twice");
             match result {
@@ -222,9 +227,6 @@ impl<S: StateMachine> Replica<S> {
                 // The read was already answered when its deadline passed.
                 Err(_) => {}
             }
-        }
-        for result in transfers.drain(..) {
-            work.transfers.extend(self.transfer.take().map(|id| (id, result)));
         }
         if !apply.is_empty() || !membership_changes.is_empty() || restore.is_some() {
             self.apply_and_restore();
