@@ -144,4 +144,17 @@ mod tests {
         memberships.note(at(6, 3), &voters(&[1, 3, 4]), at(9, 5));
         assert_eq!(memberships.only(), Some(&voters(&[1, 3, 4])));
     }
+
+    #[test]
+    fn a_node_with_an_older_snapshot_also_shows_that_a_membership_was_truncated() {
+        let mut memberships = Memberships::default();
+        // One node knows the membership from its snapshot at (20, 2), and appends another.
+        memberships.note(at(20, 2), &voters(&[1, 2, 3]), at(20, 2));
+        memberships.note(at(25, 2), &voters(&[1, 2]), at(24, 2));
+        // Another node knows the first membership from its snapshot at (10, 1).
+        memberships.note(at(10, 1), &voters(&[1, 2, 3]), at(24, 2));
+        assert_eq!(memberships.only(), None);
+        memberships.note(at(10, 1), &voters(&[1, 2, 3]), at(25, 3));
+        assert_eq!(memberships.only(), Some(&voters(&[1, 2, 3])));
+    }
 }

@@ -1,7 +1,8 @@
 //! The event queue: ordered by virtual time, then by a random tie-break, then by the order of
 //! scheduling.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use raft_core::types::Time;
@@ -109,18 +110,21 @@ impl Event {
 }
 
 /// An event that is due within this time is probably among the next few, so it goes into
-/// `Queue::soon`.
+/// `Queue::soon` if there is room.
 const SOON: Duration = Duration::from_millis(10);
 
-/// The events are kept in three lists, each sorted so that its earliest event is last. Most events
-/// pass through `soon`, which is very short, so this is faster than a heap.
+/// The maximum length of `Queue::soon`. A burst of packets would otherwise take quadratic time.
+const SOON_EVENTS_MAX: usize = 16;
+
+/// The events are kept in three places. Most events pass through `soon`, which is very short, so
+/// this is faster than a single heap.
 pub(super) struct Queue {
-    /// The events that were due within [`SOON`] when they were scheduled: most packets and disk
-    /// calls.
+    /// Events that were due within [`SOON`] when they were scheduled: most packets and disk calls.
+    /// The earliest is last.
     soon: Vec<Scheduled>,
     /// The other events. There are hundreds, because each timeout stays until its time has come.
-    later: Vec<Scheduled>,
-    /// The thousands of events of the plan.
+    later: BinaryHeap<Scheduled>,
+    /// The thousands of events of the plan. The earliest is last.
     planned: Vec<Scheduled>,
     /// The time of the last event that was taken.
     now: Time,
@@ -128,17 +132,30 @@ pub(super) struct Queue {
     tie_breaks: Rng,
 }
 
-/// An event with its place in the order of all events.
-#[derive(Clone, Copy)]
+/// An event with its place in the order of all events. Of two events, the earlier is the greater,
+/// because a [`BinaryHeap`] returns its greatest item first.
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Scheduled {
     /// From the highest bits to the lowest: time (64 bits), tie-break (32), sequence number (32).
     order: u128,
     event: Event,
 }
 
+impl Ord for Scheduled {
+    fn cmp(&self, other: &Scheduled) -> Ordering {
+        other.order.cmp(&self.order)
+    }
+}
+
+impl PartialOrd for Scheduled {
+    fn partial_cmp(&self, other: &Scheduled) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 impl Queue {
     pub(super) fn new(tie_breaks: Rng) -> Queue {
-        let [soon, later, planned] = Default::default();
+        let (soon, later, planned) = Default::default();
         Queue { soon, later, planned, now: Time(0), sequence: 0, tie_breaks }
     }
 
@@ -148,9 +165,8 @@ impl Queue {
             return;
         }
         let new = self.schedule(at, event);
-        if self.now + SOON < at {
-            let index = self.later.partition_point(|it| new.order < it.order);
-            return self.later.insert(index, new);
+        if self.now + SOON < at || self.soon.len() == SOON_EVENTS_MAX {
+            return self.later.push(new);
         }
         // One step of an insertion sort.
         self.soon.push(new);
@@ -168,13 +184,20 @@ impl Queue {
             let scheduled = self.schedule(at, event);
             self.planned.push(scheduled);
         }
-        self.planned.sort_by_key(|it| Reverse(it.order));
+        self.planned.sort_unstable();
     }
 
+    /// Takes the earliest event.
     pub(super) fn pop(&mut self) -> Option<(Time, Event)> {
-        let lists = [&mut self.soon, &mut self.later, &mut self.planned];
-        let list = lists.into_iter().min_by_key(|it| it.last().map_or(u128::MAX, |it| it.order))?;
-        let next = list.pop()?;
+        let order = |first: Option<&Scheduled>| first.map_or(u128::MAX, |it| it.order);
+        let (later, planned) = (order(self.later.peek()), order(self.planned.last()));
+        let next = if order(self.soon.last()) < later.min(planned) {
+            self.soon.pop()
+        } else if later < planned {
+            self.later.pop()
+        } else {
+            self.planned.pop()
+        }?;
         self.now = Time((next.order >> 64) as u64);
         Some((self.now, next.event))
     }
@@ -183,5 +206,35 @@ impl Queue {
         self.sequence += 1;
         let order_at_same_time = self.tie_breaks.bits() << 32 | u64::from(self.sequence);
         Scheduled { order: u128::from(at.0) << 64 | u128::from(order_at_same_time), event }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_of_all_events_leaves_first_wherever_it_is_kept() {
+        let (mut queue, mut rng) = (Queue::new(Rng::new(1)), Rng::new(2));
+        // There are few different times, so that the tie-break often decides.
+        let mut delay = || SOON / 2 * rng.below(6) as u32;
+        queue.push_planned((0..20).map(|line| (Time(0) + delay(), Event::Op(line))));
+        let (mut packets, mut count) = (0.., 0);
+        loop {
+            let all = queue.soon.iter().chain(&queue.later).chain(&queue.planned);
+            let first = all.min_by_key(|it| it.order).map(|it| it.event);
+            let next = queue.pop();
+            assert_eq!(next.map(|(_, event)| event), first);
+            let Some((now, event)) = next else { break };
+            count += 1;
+            if matches!(event, Event::Op(_)) {
+                // More packets than `soon` has room for.
+                for packet in packets.by_ref().take(50) {
+                    queue.push(now + delay(), Event::PacketArrived(packet));
+                }
+                queue.push(Time::NEVER, Event::Upkeep);
+            }
+        }
+        assert_eq!(count, 20 + 20 * 50);
     }
 }

@@ -52,17 +52,16 @@ impl<A: App> World<A> {
         }
         let to = client.target;
         let request = A::request(&planned, op, client.last_answers.get(&planned.key));
-        let open = OpenOp {
+        self.emit(TraceEvent::OpBegun { op, planned: &planned, to, request: &request });
+        self.clients[usize::from(number)].open = Some(OpenOp {
             op,
             planned,
-            request: request.clone(),
+            request,
             connections_refused: 0,
             redirects: 0,
             repeats: 0,
             gives_up_at: Time(0),
-        };
-        client.open = Some(open);
-        self.emit(TraceEvent::OpBegun { op, planned: &planned, to, request: &request });
+        });
         self.begin_attempt(number);
     }
 
@@ -152,11 +151,6 @@ impl<A: App> World<A> {
                         self.marks.hit(Mark::ListContinued);
                         client.queue.push_front(open.planned);
                     }
-                    // Lease operations use keys of their own, but the same key numbers. So their
-                    // answers must not replace the last answer for an ordinary key.
-                    if open.planned.kind != OpKind::Lease {
-                        client.last_answers.insert(open.planned.key, answer.clone());
-                    }
                     self.end_op(number, OpEnd::Answered { answer, at });
                 }
                 AnswerKind::NotApplied => {
@@ -212,6 +206,13 @@ impl<A: App> World<A> {
         }
         self.record_probe_result(number, matches!(end, OpEnd::Answered { .. }));
         self.emit(TraceEvent::OpEnded { op: open.op, client: number, end: &end });
+        // Lease operations use keys of their own, but the same key numbers. So their answers must
+        // not replace the last answer for an ordinary key.
+        if let OpEnd::Answered { answer, .. } = end
+            && open.planned.kind != OpKind::Lease
+        {
+            self.clients[usize::from(number)].last_answers.insert(open.planned.key, answer);
+        }
         self.begin_op(number);
     }
 }

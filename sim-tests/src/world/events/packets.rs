@@ -73,9 +73,12 @@ impl<A: App> World<A> {
         let Some(packet) = packet else { return };
         match packet {
             Packet::Frame { copy, from, to, sent, mut frame } => {
+                let capacity = frame.capacity();
                 self.on_frame((copy, sent), from, to, &mut frame);
-                if self.spare_frames.len() < SPARE_FRAMES_MAX {
-                    frame.clear();
+                frame.clear();
+                // Decoding has consumed the front of the buffer. Use that part again, because it is
+                // still in the processor's cache.
+                if self.spare_frames.len() < SPARE_FRAMES_MAX && frame.try_reclaim(capacity) {
                     self.spare_frames.push(frame);
                 }
             }

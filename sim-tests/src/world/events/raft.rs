@@ -272,13 +272,12 @@ impl<A: App> World<A> {
         if let Some(why) = work.restore_error.take() {
             return self.fail(machine, Exit::Restore(why));
         }
-        let local = self.local_time(machine);
-        let Some(running) = self.hosts[machine].running_mut() else { return };
+        let Some(running) = self.hosts[machine].running() else { return };
         if running.stop_deadline.is_some() {
             if running.replica.has_ended() {
                 return self.exit(machine, Exit::Stopped);
             }
-            if running.is_drained(local) {
+            if running.is_drained(self.local_time(machine)) {
                 return self.stop_replica(machine);
             }
         }

@@ -112,11 +112,16 @@ impl<A: App> World<A> {
         }
         let has_inputs = !result.inputs.is_empty();
         running.inbox.completions.extend(result.inputs);
-        if let Some((_, writes)) = result.written {
+        if let Some((_, mut writes)) = result.written {
             if 1 < writes.len() {
                 self.marks.hit(Mark::GroupCommit);
             }
             self.emit_on(machine, MachineEvent::Persisted(&writes));
+            // Use the memory of the list again.
+            let log = &mut self.hosts[machine].running_mut().expect("the node still runs").log;
+            writes.clear();
+            writes.append(&mut log.queued);
+            log.queued = writes;
         }
         self.run_log_thread(machine);
         if has_inputs {
