@@ -1,0 +1,403 @@
+//! Checks the rules of one cluster. This module records the state of its machines, and decides
+//! which rules to check after each event. `messages.rs` and `steps.rs` do that for the most
+//! frequent events. Most rules are implemented in the other modules of `invariants`. `rules.rs`
+//! defines the rule numbers (I1, I2 ...). The *plan* lists the settings, requests and faults of a
+//! simulation run.
+
+mod messages;
+mod steps;
+
+use std::collections::BTreeMap;
+
+use raft_core::consensus::{Raft, invariants};
+use raft_core::message::Body;
+use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term, Time};
+use raft_core::write::{Recovered, SnapshotWrite, Write};
+
+use self::messages::{Campaign, IgnoredMessage};
+use super::durability::Durable;
+use super::freshness::Freshness;
+use super::ledger::{Ledger, LogPositions};
+use super::process::{self, InjectedFaults, RetainedData};
+use super::raft_state::{self, RaftState};
+use super::snapshots::{self, Transfer};
+use super::states::States;
+use crate::app::observed::StateDigest;
+use crate::app::{App, OpId};
+use crate::observers::View;
+use crate::observers::trace::{Exit, MachineEvent};
+use crate::plan::{
+    CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine, TriggeredFault,
+};
+use crate::rules::CheckResult;
+
+/// The bounds of rule I19 are checked once in this many steps of a cluster, because that is slow.
+const STEPS_PER_BOUNDS_CHECK: u64 = 64;
+
+/// A replica has to ignore a message whose term exceeds the highest term in its cluster by more
+/// than this, because no cluster ever goes through so many elections.
+pub const TERM_JUMP_MAX: u64 = 1 << 32;
+
+/// The rules for one cluster, and the state that they need.
+pub struct ClusterRules<A: App> {
+    pub(super) freshness: Freshness,
+    ledger: Ledger,
+    states: States<A>,
+    disks: BTreeMap<NodeId, DiskRecord>,
+    /// The id of the node that last started on each machine.
+    nodes: PerMachine<NodeId>,
+    processes: PerMachine<Option<ProcessRecord>>,
+    /// Machines whose disks the plan has damaged.
+    damaged_disks: MachineSet,
+    /// Machines whose disks have failed or been full because of the plan.
+    failing_disks: MachineSet,
+    /// The highest term that any node has reached.
+    highest_term: Term,
+    /// The id of the cluster; `None` until the nodes have formed it.
+    id: Option<ClusterId>,
+    /// Whether the plan has destroyed the data of the whole cluster, and the nodes have formed a
+    /// new cluster. Nothing is checked after that.
+    was_destroyed: bool,
+    /// How many steps the replicas of the cluster have taken.
+    steps: u64,
+}
+
+/// The recorded state of a disk. Records are keyed by the node id stored on the disk, because a
+/// disk can be moved to another machine.
+#[derive(Debug, Default)]
+struct DiskRecord {
+    /// The log after all writes that were handed to the disk, synced or not.
+    issued_log: LogPositions,
+    /// The data that the disk has synced.
+    durable: Durable,
+    /// The data that the disk has to keep.
+    retained: RetainedData,
+    /// One element for each snapshot chunk that was handed to the disk but is not synced: the
+    /// position of its snapshot.
+    unsynced_chunks: Vec<LogPosition>,
+    /// For each process that has run on the disk: the first and the last id of its requests. The
+    /// first id is `u64::MAX` until the process has sent a request.
+    request_ids: Vec<(u64, u64)>,
+}
+
+/// The recorded state of a running process.
+#[derive(Debug)]
+struct ProcessRecord {
+    raft: RaftState,
+    core_state: invariants::CoreState,
+    /// The message that the replica is processing, if the replica has to ignore it.
+    ignored_message: Option<IgnoredMessage>,
+    /// The requests for votes or pre-votes in this process's last election attempt.
+    campaign: Campaign,
+    /// The last snapshot that this process has sent to each follower.
+    transfers: BTreeMap<NodeId, Transfer>,
+    /// The last term in which this process was the leader.
+    last_term_led: Term,
+    /// When this process last received a reply to a heartbeat.
+    last_heartbeat_reply_at: Time,
+    /// The value of `last_heartbeat_reply_at` at the previous `Stepped` event.
+    heartbeat_reply_at_last_step: Time,
+    /// For each node: the term and round of the newest heartbeat that it has answered.
+    answered_rounds: BTreeMap<NodeId, (Term, u64)>,
+    /// The term and id of the newest message received from a leader.
+    newest_from_leader: (Term, u64),
+    /// When the replica had last heard from its leader (`raft.contact()`) before the current
+    /// message. The outer `Option` is `Some` only while the replica processes an out-of-order
+    /// message from the leader.
+    contact_before_late_message: Option<Option<Time>>,
+    /// Since when a snapshot has been due without having begun.
+    snapshot_due_since: Option<Time>,
+    is_writing_snapshot: bool,
+}
+
+/// Whether a node has begun or ended writing its own snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SnapshotWriting {
+    Begun,
+    /// The snapshot was written, or writing it failed.
+    Ended,
+}
+
+impl<A: App> Default for ClusterRules<A> {
+    fn default() -> ClusterRules<A> {
+        ClusterRules {
+            freshness: Freshness::default(),
+            ledger: Ledger::default(),
+            states: States::default(),
+            disks: BTreeMap::new(),
+            nodes: (0..MACHINES_MAX).map(|_| NodeId(0)).collect(),
+            processes: PerMachine::default(),
+            damaged_disks: MachineSet::default(),
+            failing_disks: MachineSet::default(),
+            highest_term: Term(0),
+            id: None,
+            was_destroyed: false,
+            steps: 0,
+        }
+    }
+}
+
+impl<A: App> ClusterRules<A> {
+    #[inline(always)]
+    pub(super) fn observe(
+        &mut self,
+        now: Time,
+        machine: Machine,
+        event: &MachineEvent<'_>,
+        view: &dyn View<A>,
+    ) -> CheckResult {
+        if self.was_destroyed {
+            return Ok(());
+        }
+        let replica = view.replica(machine);
+        match (event, replica) {
+            (MachineEvent::Started { node, recovered }, _) => {
+                if std::mem::replace(&mut self.nodes[machine], *node) != *node {
+                    // A different node id means a different disk, so earlier damage does not apply.
+                    self.damaged_disks.remove(machine);
+                }
+                match (recovered, replica) {
+                    (Some(recovered), Some(replica)) => {
+                        self.on_started(machine, *node, recovered, replica.raft())
+                    }
+                    _ => Ok(()),
+                }
+            }
+            (MachineEvent::ClusterFormed(cluster), _) => self.on_cluster_formed(*cluster, view),
+            (MachineEvent::Crashed, _) => {
+                self.on_process_ended(machine);
+                Ok(())
+            }
+            (MachineEvent::Exited(exit), _) => {
+                let has_wrong_file = view.disk(machine).wrong_file().is_some();
+                let result = self.check_exit(machine, exit, has_wrong_file);
+                // `Locked` ends a second process on the same directory; the first keeps running.
+                if !matches!(exit, Exit::Locked) {
+                    self.on_process_ended(machine);
+                }
+                result
+            }
+            (MachineEvent::Paused | MachineEvent::Resumed, _) => {
+                if let Some(process) = &mut self.processes[machine] {
+                    process.snapshot_due_since = None;
+                }
+                Ok(())
+            }
+            (MachineEvent::Delivered { message, .. }, Some(replica)) => {
+                if let Some(process) = &mut self.processes[machine]
+                    && let Body::HeartbeatReply { round, .. } = message.body
+                {
+                    // A delayed or duplicate reply does not show that the follower is still
+                    // reachable.
+                    let newest = process.answered_rounds.entry(message.from).or_default();
+                    if *newest < (message.term, round) {
+                        *newest = (message.term, round);
+                        process.last_heartbeat_reply_at = now;
+                    }
+                }
+                self.before_message(machine, message, replica.raft(), replica.pending_counts())
+            }
+            (MachineEvent::Received, Some(replica)) => {
+                self.after_message(machine, replica.raft(), replica.pending_counts())
+            }
+            (MachineEvent::Stepped, Some(replica)) => {
+                self.check_proposals(
+                    machine,
+                    replica.raft(),
+                    replica.applied(),
+                    replica.pending_counts().0,
+                )?;
+                self.after_step(now, machine, replica.raft(), view)?;
+                self.steps += 1;
+                if !self.steps.is_multiple_of(STEPS_PER_BOUNDS_CHECK) {
+                    return Ok(());
+                }
+                self.check_bounds(now, machine, replica.raft(), view)
+            }
+            (MachineEvent::WriteIssued(write), Some(replica)) => {
+                self.on_write_issued(machine, write, replica.raft())
+            }
+            (MachineEvent::Persisted(writes), _) => {
+                let disk = self.disks.entry(self.nodes[machine]).or_default();
+                writes.iter().for_each(|write| disk.record_persisted(write));
+                Ok(())
+            }
+            (MachineEvent::Sent(message), _) => {
+                self.check_sent_request(now, machine, message, view)?;
+                self.check_acknowledgement(machine, message, view)
+            }
+            (MachineEvent::Applied { at, command, replies_digest, state_digest }, _) => {
+                self.ledger.check_committed(*at)?;
+                self.states.on_applied(machine, *at, command, *replies_digest, *state_digest)
+            }
+            (MachineEvent::SnapshotBegun(position), Some(replica)) => {
+                self.note_snapshot(machine, SnapshotWriting::Begun);
+                let digest = StateDigest::at::<A>(position.index, replica.state().inner());
+                self.states.check_digest(position.index, digest)
+            }
+            (MachineEvent::SnapshotWritten { meta, whole_digest }, _) => {
+                self.note_snapshot(machine, SnapshotWriting::Ended);
+                let disk = self.disks.entry(self.nodes[machine]).or_default();
+                disk.retained.add_snapshot_file(meta.body_bytes);
+                self.states.on_snapshot_written(machine, meta.position, *whole_digest)
+            }
+            (MachineEvent::SnapshotFailed(_), _) => {
+                self.note_snapshot(machine, SnapshotWriting::Ended);
+                Ok(())
+            }
+            (MachineEvent::Restored { meta, state_digest }, _) => {
+                self.ledger.check_committed(meta.position)?;
+                self.states.on_restored(machine, meta.position, *state_digest)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn on_process_ended(&mut self, machine: Machine) {
+        self.processes[machine] = None;
+        let node = self.nodes[machine];
+        for process in self.processes.iter_mut().flatten() {
+            if let Some(transfer) = process.transfers.get_mut(&node) {
+                transfer.on_receiver_exit();
+            }
+        }
+    }
+
+    /// Checks I12 (no stale reads) for an operation that was answered from the state at `index`.
+    pub(super) fn check_answer(&mut self, op: OpId, index: Index) -> CheckResult {
+        if self.was_destroyed {
+            return Ok(());
+        }
+        self.freshness.check_answer(op, index, self.ledger.committed())
+    }
+
+    /// Remembers which disks the plan damages, and which it makes fail. `on` is the machine that
+    /// the fault hit.
+    pub(super) fn note_disk_fault(&mut self, fault: &Fault, on: Option<Machine>) {
+        match (fault, on) {
+            (Fault::Swap { one, other, .. }, _) => {
+                self.damaged_disks.insert(*one);
+                self.damaged_disks.insert(*other);
+            }
+            (
+                Fault::Wipe { .. }
+                | Fault::Crash { loss: CrashLoss::Garbage, .. }
+                | Fault::Triggered {
+                    effect:
+                        TriggeredFault::Rot(_) | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. },
+                    ..
+                }
+                | Fault::Rot { .. },
+                Some(machine),
+            ) => self.damaged_disks.insert(machine),
+            (Fault::DiskError { .. } | Fault::FullDisk { .. }, Some(machine)) => {
+                self.failing_disks.insert(machine);
+            }
+            _ => {}
+        }
+    }
+
+    /// I7 and I14: checks that a starting process has recovered everything that was durable.
+    fn on_started(
+        &mut self,
+        machine: Machine,
+        node: NodeId,
+        recovered: &Recovered,
+        raft: &Raft,
+    ) -> CheckResult {
+        let disk = self.disks.entry(node).or_default();
+        disk.durable.check_recovered(node, recovered, &disk.issued_log)?;
+        let mut positions = LogPositions::new(recovered.log_start);
+        for entry in &recovered.entries {
+            self.ledger.append(node, &positions, entry)?;
+            positions.push(entry.position);
+        }
+        disk.issued_log = positions.clone();
+        disk.unsynced_chunks.clear();
+        disk.request_ids.push((u64::MAX, 0));
+        disk.durable = Durable::from_recovered(recovered, positions);
+        self.states.on_started(machine);
+        self.highest_term = self.highest_term.max(raft.term());
+        raft_state::check(&RaftState::of(raft))?;
+        self.processes[machine] = Some(ProcessRecord {
+            raft: RaftState::of(raft),
+            core_state: invariants::CoreState::of(raft),
+            ignored_message: None,
+            campaign: Campaign::default(),
+            transfers: BTreeMap::new(),
+            last_term_led: Term(0),
+            last_heartbeat_reply_at: Time(0),
+            heartbeat_reply_at_last_step: Time(0),
+            answered_rounds: BTreeMap::new(),
+            newest_from_leader: (Term(0), 0),
+            contact_before_late_message: None,
+            snapshot_due_since: None,
+            is_writing_snapshot: false,
+        });
+        Ok(())
+    }
+
+    /// I21: all nodes form and join one cluster.
+    fn on_cluster_formed(&mut self, cluster: ClusterId, view: &dyn View<A>) -> CheckResult {
+        let result = process::check_formation(self.id, cluster);
+        self.id = self.id.or(Some(cluster));
+        if result.is_err() && !view.plan().recoverable {
+            self.was_destroyed = true;
+            return Ok(());
+        }
+        result
+    }
+
+    fn check_exit(&self, machine: Machine, exit: &Exit, has_wrong_file: bool) -> CheckResult {
+        let injected = InjectedFaults {
+            damaged: self.damaged_disks.contains(machine),
+            disk_has_failed: self.failing_disks.contains(machine),
+            wrong_file: has_wrong_file,
+        };
+        process::check_exit(machine, exit, injected)
+    }
+
+    fn note_snapshot(&mut self, machine: Machine, writing: SnapshotWriting) {
+        if let Some(process) = &mut self.processes[machine] {
+            process.is_writing_snapshot = writing == SnapshotWriting::Begun;
+            process.snapshot_due_since = None;
+        }
+    }
+}
+
+impl DiskRecord {
+    fn record_persisted(&mut self, write: &Write) {
+        self.durable.persist(write);
+        self.unsynced_chunks.drain(..snapshots::chunk_positions(write).count());
+        for operation in &write.snapshots {
+            if let SnapshotWrite::RecordInLog(meta) = operation {
+                self.retained.add_snapshot(meta.position.index);
+            }
+        }
+    }
+}
+
+#[cfg(all(test, feature = "kv"))]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::kv::Kv;
+    use crate::plan::Target;
+
+    #[test]
+    fn i20_a_disk_fault_explains_only_later_exits_of_its_own_machine() {
+        let (one, other) = (Machine(0), Machine(1));
+        let exit = Exit::Storage("no space left on the disk".to_owned());
+        let mut rules = ClusterRules::<Kv>::default();
+        assert!(rules.check_exit(one, &exit, false).is_err());
+        let fault = Fault::FullDisk {
+            target: Target::Leader,
+            room_for: None,
+            lasts: Duration::from_secs(1),
+        };
+        rules.note_disk_fault(&fault, Some(one));
+        assert!(rules.check_exit(one, &exit, false).is_ok());
+        assert!(rules.check_exit(other, &exit, false).is_err());
+    }
+}
