@@ -125,8 +125,7 @@ fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliErro
     match args.command {
         Command::Shell => {
             // Each input line runs as a command, with the options that `kv shell` was given.
-            let options = arguments.iter().filter(|it| *it != "shell");
-            let options: Vec<OsString> = options.cloned().collect();
+            let options = without_shell_command(arguments)?;
             shell::run(|words| {
                 let words = options.iter().cloned().chain(words.into_iter().map(OsString::from));
                 let words: Vec<OsString> = words.collect();
@@ -151,6 +150,16 @@ fn run(arguments: &[OsString], args: Args, server: Server) -> Result<(), CliErro
         }
         _ => run_with_session(args, server),
     }
+}
+
+/// The arguments of `kv shell` without the word `shell`. The value of an option may be that word
+/// too. To find the right one, each is moved to the end, until the line can be parsed.
+fn without_shell_command(arguments: &[OsString]) -> Result<Vec<OsString>, CliError> {
+    let name = [OsString::from("shell")];
+    let positions = (1..arguments.len()).filter(|at| arguments[*at] == name[0]);
+    let mut candidates = positions.map(|at| [&arguments[..at], &arguments[at + 1..]].concat());
+    let options = candidates.find(|options| parse_args(&[options, &name[..]].concat()).is_ok());
+    options.ok_or_else(|| CliError::usage("give each option once, and put it before `shell`"))
 }
 
 /// Runs a command that needs a `Session` and an async runtime.

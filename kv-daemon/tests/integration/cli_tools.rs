@@ -80,6 +80,31 @@ fn the_shell_runs_each_line_and_continues_after_errors() {
     }
 }
 
+/// Regression: the shell dropped every argument that was equal to its name.
+#[test]
+fn an_option_of_the_shell_may_have_the_value_shell() {
+    let node = OneNode::start("");
+    let port = node.port().to_string();
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("lines");
+    std::fs::write(&file, "put color blue\nget color").unwrap();
+    for arguments in [
+        ["--token", "shell", "-p", &port, "shell"],
+        ["-p", &port, "--token", "shell", "shell"],
+        ["shell", "-p", &port, "--token", "shell"],
+    ] {
+        let output = command(&arguments).stdin(std::fs::File::open(&file).unwrap()).output();
+        let output = kv_output(output.unwrap());
+        assert_eq!(output.text(), "blue", "{arguments:?}: {output:?}");
+    }
+}
+
+#[test]
+fn the_shell_does_not_start_with_an_option_that_is_given_twice() {
+    let output = kv(&["-p", "1", "shell", "-p", "2"]);
+    assert!(output.code == Some(2) && output.err.contains("each option once"), "{output:?}");
+}
+
 #[test]
 fn completions_and_manual_pages_are_made() {
     assert!(kv(&["completions", "bash"]).text().contains("_kv()"));

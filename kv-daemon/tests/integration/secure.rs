@@ -338,16 +338,22 @@ fn a_mirror_has_its_own_token_and_certificates_for_the_target() {
     mirror.wait().unwrap();
 }
 
+/// Starts a node that requires a token. Returns the node, its URL, and a token that may write.
+fn node_with_a_token_for_writing(dir: &TempDir) -> (OneNode, String, String) {
+    let file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&file, "mirror", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    let url = format!("http://127.0.0.1:{}", node.port());
+    (node, url, token)
+}
+
 /// One node is both source and target here, so the target would accept the source's token if the
 /// mirror sent it. Once the mirror is authenticated, it notices that both are the same cluster, and
 /// exits.
 #[test]
 fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
     let dir = TempDir::new().unwrap();
-    let file = dir.path().join("tokens").display().to_string();
-    let token = new_token(&file, "mirror", &["--role", "write"]);
-    let node = OneNode::start(&format!("--auth-file {file}"));
-    let url = format!("http://127.0.0.1:{}", node.port());
+    let (_node, url, token) = node_with_a_token_for_writing(&dir);
     let mirror = |arguments: &[&str]| {
         let mut run = command(&["-s", &url, "mirror", &url]);
         // An empty variable counts as unset.
@@ -365,10 +371,7 @@ fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
 #[test]
 fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
     let dir = TempDir::new().unwrap();
-    let file = dir.path().join("tokens").display().to_string();
-    let token = new_token(&file, "mirror", &["--role", "write"]);
-    let node = OneNode::start(&format!("--auth-file {file}"));
-    let url = format!("http://127.0.0.1:{}", node.port());
+    let (_node, url, token) = node_with_a_token_for_writing(&dir);
     let source = kv(&["-s", &url, "mirror", &url, "--dest-token", &token]);
     assert_eq!(source.code, Some(7), "{source:?}");
     let reason = source.err.trim().strip_prefix("kv: ").unwrap();
