@@ -128,7 +128,8 @@ pub struct Serving {
     /// When this node last heard from a leader, in nanoseconds; 0 if never. The time is kept here
     /// because Raft forgets it when there is no leader.
     last_contact: AtomicU64,
-    /// The recorded commit indexes of the last seconds, oldest first.
+    /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
+    /// learned the commit index after its start.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
     /// Whether a peer has answered that this node is not a member. A new node whose log contains no
     /// membership yet learns of its removal only from this flag. Once the log contains a
@@ -455,14 +456,20 @@ impl KvNode {
         })
     }
 
-    /// Whether this node has applied everything that the leader had committed a second ago.
+    /// Whether this node has applied everything that the leader had committed a second ago. After a
+    /// start, that includes the first commit index that the node learns.
     pub fn applies_in_time(&self) -> bool {
         let Some(serving) = self.serving() else { return false };
         let status = serving.handle.status();
         let samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
-        !status.restoring
-            && old_sample.is_none_or(|(_, committed)| *committed <= status.core.applied)
+        let sampled = old_sample.or(samples.front()).map(|(_, committed)| *committed);
+        let is_in_time = match sampled.or_else(|| known_commit_index(&status.core)) {
+            Some(committed) => committed <= status.core.applied,
+            // Without a leader, another check of `/readyz` fails.
+            None => status.leader().is_none(),
+        };
+        is_in_time && !status.restoring
     }
 
     /// Waits until the leader differs from `last`, or until `timeout` has passed. Returns early if
@@ -683,9 +690,19 @@ async fn sample_commits(node: Arc<KvNode>) {
         serving.refresh_last_contact(&status);
         let committed = status.core.leader_commit;
         let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.is_empty() && known_commit_index(&status.core).is_none() {
+            continue;
+        }
         samples.push_back((Instant::now(), committed));
         while COMMIT_SAMPLES_MAX < samples.len() {
             samples.pop_front();
         }
     }
+}
+
+/// The commit index of the cluster, if this node knows it. A new leader and its followers know that
+/// index only when an entry of the new term is committed (thesis 6.4).
+fn known_commit_index(status: &Status) -> Option<Index> {
+    let is_known = status.leader.is_some() && status.committed_term == status.term;
+    is_known.then_some(status.leader_commit)
 }

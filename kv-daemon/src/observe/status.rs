@@ -134,6 +134,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
             status.core.applied, status.core.leader_commit
         )),
+        (false, false) if status.core.leader_commit <= status.core.applied => {
+            Some("starting: does not know yet which entries are committed".to_owned())
+        }
         (false, false) => Some(format!(
             "behind: applied {} of {} committed entries",
             status.core.applied, status.core.leader_commit

@@ -11,6 +11,7 @@ use crate::support::load::Load;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 use rustix::process::Signal;
+use serde_json::json;
 
 /// The signals are SIGTERM and SIGINT (which Ctrl-C sends).
 #[test]
@@ -29,6 +30,31 @@ fn a_single_node_stops_after_either_signal_and_restarts_with_its_data() {
         daemon.put("/kv/color", b"blue");
         daemon.signal(signal);
         assert_eq!(daemon.wait(), Exit::Code(0), "{signal:?}");
+    }
+}
+
+/// Regression: in its first second, a node was ready as soon as it knew a leader, even if it had
+/// not applied its log yet. It then answered, for example, that it had no shard map.
+#[test]
+fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
+    // A transaction with this many operations takes long to apply.
+    let puts = (0..5_000).map(|key| json!({ "put": { "key": key.to_string(), "value": "x" } }));
+    let body = json!({ "success": Vec::from_iter(puts) }).to_string();
+    for nodes in [1, 3] {
+        let mut cluster = Cluster::start(nodes, &[]);
+        let leader = cluster.wait_leader();
+        for _ in 0..4 {
+            let response = cluster.call(leader, &Request::post("/txn", body.as_bytes()));
+            assert_eq!(response.status, 200, "{}", response.text());
+        }
+        let revision = cluster.daemon(leader).health().unwrap()["revision"].clone();
+        cluster.kill_all();
+        cluster.start_all();
+        wait_until("all nodes are ready", || {
+            let all = (0..nodes).filter_map(|i| cluster.daemon(i).health());
+            let ready = all.filter(|health| health["status"] == "ok");
+            ready.inspect(|health| assert_eq!(health["revision"], revision)).count() == nodes
+        });
     }
 }
 

@@ -294,6 +294,8 @@ pub struct Status {
     pub durable: Index,
     /// The highest index that this node knows to be committed.
     pub committed: Index,
+    /// The term of the entry at `committed`.
+    pub committed_term: Term,
     /// How far the leader has committed, as it last reported; shows how far this node is behind.
     pub leader_commit: Index,
     /// Entries up to here were handed out to be applied.

@@ -24,7 +24,7 @@ pub(crate) struct Follower {
     /// Appends whose entries are not synced yet, oldest first: the message id of each, and the
     /// index of its last entry.
     unacknowledged: VecDeque<(u64, Index)>,
-    /// How far the leader has committed; only for display.
+    /// How far the leader has committed; only for the status.
     pub(crate) leader_commit: Index,
     /// Reads that wait for a read index from the leader.
     pub(crate) reads: FollowerReads,
@@ -96,6 +96,7 @@ impl Raft {
             common.dropped += 1;
             return common.note_important(|_| format!("append from {from} dropped: {fault}"));
         }
+        follower.leader_commit = follower.leader_commit.max(commit);
         let committed = common.log.committed();
         if committed < prev.index && !common.log.holds(prev) {
             let hint = common.log.possible_match(prev).filter(|at| committed <= at.index);

@@ -228,6 +228,7 @@ impl Raft {
             last: log.last(),
             durable: log.durable(),
             committed: log.committed(),
+            committed_term: log.committed_position().term,
             leader_commit: match &self.role {
                 Role::Follower(follower) => follower.leader_commit.max(log.committed()),
                 _ => log.committed(),
