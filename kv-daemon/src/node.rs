@@ -458,15 +458,15 @@ impl KvNode {
 
     /// Whether this node has applied everything that the leader had committed a second ago. After a
     /// start, that includes the first commit index that the node learns.
-    pub fn applies_in_time(&self) -> bool {
+    pub fn applies_in_time(&self, status: &NodeStatus) -> bool {
         let Some(serving) = self.serving() else { return false };
-        let status = serving.handle.status();
         let samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
         let old_sample = samples.iter().rev().find(|(at, _)| APPLY_DELAY_MAX <= at.elapsed());
         let sampled = old_sample.or(samples.front()).map(|(_, committed)| *committed);
         let is_in_time = match sampled.or_else(|| known_commit_index(&status.core)) {
             Some(committed) => committed <= status.core.applied,
-            // Without a leader, another check of `/readyz` fails.
+            // Only a leader can tell what is committed. `/readyz` has a separate check for a
+            // missing leader, which an operator may choose to skip.
             None => status.leader().is_none(),
         };
         is_in_time && !status.restoring
@@ -688,11 +688,13 @@ async fn sample_commits(node: Arc<KvNode>) {
         let Some(serving) = node.serving() else { return };
         let status = serving.handle.status();
         serving.refresh_last_contact(&status);
-        let committed = status.core.leader_commit;
         let mut samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
-        if samples.is_empty() && known_commit_index(&status.core).is_none() {
-            continue;
-        }
+        let committed = match (samples.back(), known_commit_index(&status.core)) {
+            // An election makes this node forget how far the last leader had committed.
+            (Some((_, before)), _) => status.core.leader_commit.max(*before),
+            (None, Some(first)) => first,
+            (None, None) => continue,
+        };
         samples.push_back((Instant::now(), committed));
         while COMMIT_SAMPLES_MAX < samples.len() {
             samples.pop_front();

@@ -159,7 +159,8 @@ fn without_shell_command(arguments: &[OsString]) -> Result<Vec<OsString>, CliErr
     let positions = (1..arguments.len()).filter(|at| arguments[*at] == name[0]);
     let mut candidates = positions.map(|at| [&arguments[..at], &arguments[at + 1..]].concat());
     let options = candidates.find(|options| parse_args(&[options, &name[..]].concat()).is_ok());
-    options.ok_or_else(|| CliError::usage("give each option once, and put it before `shell`"))
+    options
+        .ok_or_else(|| CliError::usage("the options of `kv shell` conflict: give each option once"))
 }
 
 /// Runs a command that needs a `Session` and an async runtime.

@@ -128,14 +128,14 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         || members(node, serving).iter().any(|it| it.node_id == hex(me) && it.waiting.is_some());
     let is_joining = !membership.contains(me)
         || will_become_voter(membership, me) && !waits_for_second_learner();
-    let applied_fault = match (status.restoring, node.applies_in_time()) {
+    let applied_fault = match (status.restoring, node.applies_in_time(&status)) {
         (true, _) => Some("restoring a snapshot".to_owned()),
         _ if is_joining => Some(format!(
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
             status.core.applied, status.core.leader_commit
         )),
         (false, false) if status.core.leader_commit <= status.core.applied => {
-            Some("starting: does not know yet which entries are committed".to_owned())
+            Some("may be behind: waiting to learn which entries are committed".to_owned())
         }
         (false, false) => Some(format!(
             "behind: applied {} of {} committed entries",

@@ -321,6 +321,9 @@ impl Raft {
             && end <= meta.body_bytes
             && !meta.membership.is_empty()
             && !follower.contradicts(&common.log, at);
+        if is_valid {
+            follower.leader_commit = follower.leader_commit.max(at.index);
+        }
         let snapshots = &common.snapshots;
         if !is_valid
             || snapshots.installing()
