@@ -27,6 +27,7 @@ mod replica_snapshots;
 mod simulated_disk;
 mod simulated_disk_faults;
 mod snapshot_crash;
+mod status;
 mod support;
 mod thesis;
 mod transports;

@@ -509,15 +509,6 @@ fn pitfall_35_a_follower_commits_only_entries_known_to_match() {
     assert_eq!(story.status(1).committed, Index(2), "3@1 and 4@1 are not known to match");
 }
 
-#[test]
-fn a_follower_learns_from_a_refused_append_how_far_it_is_behind() {
-    let mut story = follower("log=1,1 term=1");
-    story.forge(2, 1, 2, append((90, 2), vec![entry(91, 2)], 80));
-    let status = story.status(1);
-    assert_eq!((status.committed, status.committed_term), (Index(0), Term(0)));
-    assert_eq!(status.leader_commit, Index(80));
-}
-
 /// pitfall 36: after a restart, the commit index can be lower than the index that the node had
 /// applied before. The node must apply those entries again.
 #[test]
