@@ -456,8 +456,8 @@ impl KvNode {
         })
     }
 
-    /// Whether this node has applied everything that the leader had committed a second ago. After a
-    /// start, that includes the first commit index that the node learns.
+    /// Whether this node has applied everything that it knew a second ago to be committed. After a
+    /// start, it must also have reached the first commit index that it learns.
     pub fn applies_in_time(&self, status: &NodeStatus) -> bool {
         let Some(serving) = self.serving() else { return false };
         let samples = serving.commit_samples.lock().unwrap_or_else(PoisonError::into_inner);
@@ -702,8 +702,8 @@ async fn sample_commits(node: Arc<KvNode>) {
     }
 }
 
-/// The commit index of the cluster, if this node knows it. A new leader and its followers know that
-/// index only when an entry of the new term is committed (thesis 6.4).
+/// The commit index of the cluster, if this node knows it. It does when it has a leader, and has
+/// itself committed an entry of the current term (thesis 6.4).
 fn known_commit_index(status: &Status) -> Option<Index> {
     let is_known = status.leader.is_some() && status.committed_term == status.term;
     is_known.then_some(status.leader_commit)

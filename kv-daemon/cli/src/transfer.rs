@@ -163,10 +163,9 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     if cluster_id(&session.client).await? == cluster_id(&target).await? {
         return Err(CliError::usage("the source and the target are the same cluster"));
     }
-    // The next full copy deletes each of these keys from the target, unless the source has the key.
-    // With
-    // `--delete`, the set starts as all of the target's keys with the prefix. After the first full
-    // copy, it holds only copied keys, so the target's own keys are left alone.
+    // `copied_keys` holds the keys that the next full copy deletes from the target if the source
+    // lacks them. With `--delete`, it starts as all of the target's keys with the prefix. After the
+    // first full copy, it holds only copied keys, so the target's own keys are left alone.
     let mut copied_keys = match args.delete {
         true => all_keys(&target, &prefix).await?,
         false => BTreeSet::new(),
@@ -278,8 +277,8 @@ struct Writer {
 }
 
 impl Writer {
-    /// Creates a writer whose client sends no idempotency keys. The cluster would have to store an
-    /// answer for each such key, and writing the same values twice is harmless anyway.
+    /// Creates a writer whose client sends no idempotency keys. With them, the cluster would have
+    /// to save the answer to each write, and writing the same values twice is harmless anyway.
     async fn new(mut settings: Settings) -> Result<Writer, Error> {
         settings.idempotent_writes = false;
         let client = Client::new(settings);

@@ -4,11 +4,11 @@
 //! version u8 | head | values
 //! ```
 //!
-//! Here, values are the fields that can be large, such as the value of a put. The head is the rest
-//! of the request or result in bincode, followed by the length of each value. Values never pass
-//! through bincode: they follow the head as raw bytes, so a single value is not copied when it is
-//! encoded, and no value is copied when it is decoded. Integers are little-endian and of fixed
-//! width. The order of variants and fields in [`crate::request`] is part of the format.
+//! In this file, *values* are all fields that can be large. The head is the rest of the request or
+//! result in bincode, followed by the length of each value. Values never pass through bincode: they
+//! follow the head as raw bytes. So decoding copies no value, and encoding copies none if there is
+//! only one. Integers are little-endian and of fixed width. The order of variants and fields in
+//! [`crate::request`] is part of the format.
 //!
 //! Decoding returns [`Malformed`] for bytes that are not a valid message and never panics. Decoding
 //! allocates at most 64 MiB at a time (`HEAD_BYTES_MAX`). The transport limits the size of the

@@ -10,8 +10,8 @@ use crate::connection::accept::RESERVED_CONNECTIONS_MAX;
 const INTERNAL_FILES: u64 = 128;
 const RESERVED_FILES: u64 =
     INTERNAL_FILES + RESERVED_CONNECTIONS_MAX as u64 + IDLE_CONNECTIONS_MAX as u64;
-/// One concurrent request to another cluster is allowed for every this many client connections.
-/// Such requests are limited because each needs a socket of its own.
+/// The limit on client connections, divided by this number, is the limit on concurrent requests to
+/// other clusters. Such requests are limited because each needs a socket of its own.
 pub const CLIENTS_PER_REMOTE_REQUEST: usize = 2;
 /// A node that cannot serve this many clients refuses to start.
 const CLIENTS_MIN: usize = 16;

@@ -7,7 +7,7 @@
 //!    answered, it knows the *set* of nodes: the id, name and address of each, as stated by that
 //!    node itself. The cluster id is a digest of this set.
 //! 2. Each node asks all its peers again. If every node answers that it is fresh and has the same
-//!    digest, all agree on the set, and the set becomes the cluster ([`BootstrapDecision`]).
+//!    digest, the nodes of the set form the cluster ([`BootstrapDecision`]).
 //!
 //! Every node then writes the same membership to its log, as entry 1 of term 1. After that it
 //! stores the cluster id. From then on only the log determines the membership. At a restart

@@ -296,7 +296,8 @@ pub struct Status {
     pub committed: Index,
     /// The term of the entry at `committed`.
     pub committed_term: Term,
-    /// How far the leader has committed, as it last reported; shows how far this node is behind.
+    /// The highest index that this node knows to be committed, even if it lacks that entry; shows
+    /// how far this node is behind. An election resets it to `committed`.
     pub leader_commit: Index,
     /// Entries up to here were handed out to be applied.
     pub applied: Index,

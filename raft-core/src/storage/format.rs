@@ -93,8 +93,8 @@ pub enum RecordKind {
 pub struct Record<P> {
     /// Its kind.
     pub kind: RecordKind,
-    /// For an entry, the type of its payload. For a `SnapshotMark`, 1 if the log restarts after
-    /// the snapshot. Otherwise 0.
+    /// For an entry, the type of its payload. For a `SnapshotMark`, 1 if the snapshot replaces the
+    /// whole log. Otherwise 0.
     pub sub_kind: u8,
     /// The index of the entry that the record is about; 0 if there is none.
     pub index: u64,
@@ -278,8 +278,8 @@ pub fn encode_batch<P: AsRef<[u8]>>(
     out[16..24].copy_from_slice(&length.to_le_bytes());
     out[24..28].copy_from_slice(&count.to_le_bytes());
     out[32..36].copy_from_slice(&previous.to_le_bytes());
-    // The first sector contains the magic bytes and is never all zero. So filling in the last two
-    // header fields below cannot change the number of zero sectors.
+    // The first sector contains the magic bytes and is never all zero. So the two header fields
+    // that are filled in below cannot change the number of zero sectors.
     let zero_sectors = zero_sectors(&out[..round_up_to_sector(length) as usize]);
     out[28..32].copy_from_slice(&zero_sectors.to_le_bytes());
     let crc = checksum.crc([offset, 0], &[&out[8..BATCH_HEADER_BYTES]]);

@@ -48,7 +48,7 @@ pub struct ItemJson<'a> {
 pub struct PageJson<'a> {
     /// The page.
     pub listed: &'a Listed,
-    /// The cluster that these keys come from. Set only if other clusters hold keys too.
+    /// The cluster that these keys come from. Set only if the shard map has several clusters.
     pub cluster: Option<&'a MemberId>,
     /// How values are written.
     pub encoding: ValueEncoding,
@@ -251,7 +251,7 @@ pub(crate) struct ReceivedPage {
     pub next: Option<String>,
     pub count: u64,
     pub revision: u64,
-    /// The cluster that these keys come from. Set only if other clusters hold keys too.
+    /// The cluster that these keys come from. Set only if the shard map has several clusters.
     pub cluster: Option<String>,
 }
 

@@ -36,8 +36,8 @@ pub(super) struct Peer {
     /// retransmission backoff. Their tasks watch this counter to find out when to close such a
     /// connection.
     pub(super) reconnects: watch::Sender<u64>,
-    /// Counts the large messages that the peer has sent as single HTTP requests. A new message
-    /// cancels an older message that is still being received or answered.
+    /// Counts the large messages that the peer has sent as single HTTP requests. The task that
+    /// receives or answers such a message watches the count, and gives up when it rises.
     pub(super) large_message_count: watch::Sender<u64>,
     /// The tasks that read requests forwarded by the peer, oldest first.
     pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,

@@ -114,7 +114,7 @@ pub fn outcome(bytes: &[u8], outcome: &Outcome<usize>) -> String {
     }
 }
 
-/// `answers read 1 from 3`
+/// `answers read 1 from 3`, where 3 is the index of the state that is read.
 pub fn read(number: u64, read: &Result<Index, ReadRefusal>) -> String {
     match read {
         Ok(index) => format!("answers read {number} from {index}"),

@@ -168,8 +168,8 @@ fn record_kind(byte: u8) -> Option<RecordKind> {
     })
 }
 
-/// Fuzzes the reading of snapshot files. The input is a file without the zero padding of its
-/// header. Rewriting a valid snapshot must give the same digest.
+/// Fuzzes the reading of snapshot files. The input is such a file, except that its header is not
+/// padded with zeroes. Rewriting a valid snapshot must give the same digest.
 pub fn snapshot_file(input: &[u8]) -> bool {
     let position = LogPosition::new(Index(5), Term(2));
     let disk = SimulatedDisk::default();

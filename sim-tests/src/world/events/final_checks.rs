@@ -43,8 +43,8 @@ const BANDWIDTH_MIN: u64 = 50_000;
 /// completes two catch-up rounds.
 const SECOND_CHECK_EXTRA_TIME: Duration = Duration::from_secs(120);
 
-/// The network identifies each link fault by a number. This number, which no fault of a plan has,
-/// identifies the delay and bandwidth that all links get during these checks.
+/// During these checks, all links get a fixed delay and bandwidth. The network treats that as a
+/// link fault, which needs a number. No fault of a plan has this one.
 const QUALITY_FAULT_NUMBER: usize = usize::MAX;
 
 /// The first of the fault numbers that identify the links cut during the first check. Cluster `n`

@@ -66,8 +66,8 @@ impl<A: App> ClusterRules<A> {
         let disk = self.disks.get_mut(&node).expect("a process has started on this disk");
         disk.note_installed_snapshot(raft);
         // After its process was paused, a leader might compact its log before it reads the replies
-        // that queued up. So only replies that had arrived by the previous step count as contact
-        // with a follower.
+        // that queued up. So a reply counts as contact with a follower only if it had arrived by
+        // the time of the previous step.
         let last_reply_at = process.heartbeat_reply_at_last_step;
         process.heartbeat_reply_at_last_step = process.last_heartbeat_reply_at;
         let now = RaftState::of(raft);
